@@ -5,6 +5,7 @@ use quorate_domain::member::ack_timer::AckTimer;
 use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::replay::ReplayTracker;
+use quorate_domain::member::source::ReplayedRecord;
 use quorate_domain::protocol::lease::HolderLease;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::spec::SettingsReport;
@@ -43,6 +44,9 @@ pub(super) struct PostmasterState {
     /// PostgreSQL's last observed role and replication status.
     pub status: Option<ServerStatus>,
     pub replay: ReplayTracker,
+    /// A recent record from the external source. A WAL receiver that reconnects to a reverted source
+    /// overwrites it in `pg_wal`.
+    pub replayed_record: Option<ReplayedRecord>,
     /// The end of the flushed WAL, while a standby that is being sealed replays it.
     pub early_seal: Option<SealedState>,
     /// [`crate::driver::SealedWalEnd::wal_time`] of the last seal.
@@ -109,7 +113,7 @@ pub(super) struct DataFindings {
     pub consistent: bool,
     pub rewind_failed: bool,
     pub source_lacks_wal: bool,
-    /// The replay LSN at which the external source was found to be behind, for the member record.
+    /// The replay LSN at which the external source was found to have lost WAL, for the member record.
     pub ahead_of_source: Option<DurableLsn>,
     /// Highest observed flush LSN. Kept in memory, because the member record on disk is updated
     /// only once a minute.

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
-use quorate_domain::member::source::ahead_of_source;
+use quorate_domain::member::source::{ReplayedRecord, ahead_of_source, has_lost_record};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{Alarm, AlarmCode, bounded};
-use quorate_domain::state::source::{FollowerWal, Source, SourceReport, SourceStage};
+use quorate_domain::state::source::{
+    FollowerWal, Source, SourceReport, SourceServerState, SourceStage,
+};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 
@@ -57,9 +60,23 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
             QUERY_TIMEOUT
         };
         let work = async {
+            let record = shared.lock().postmaster.replayed_record;
             let report =
                 probe::<RT, D, C>(&shared, state, source, &mut unreachable, retry_timeout).await;
+            let own = report.own.filter(|_| !is_urgent);
+            let primary = source.primary.as_ref().and_then(|at| report.servers.get(at)).cloned();
             publish(&shared, state, report, is_urgent);
+            if let Some(own) = own {
+                let check = Box::pin(async {
+                    if let (Some(record), Some(address), Some(primary)) =
+                        (record, &source.primary, &primary)
+                    {
+                        compare_record(&shared, state, address, primary, record).await;
+                    }
+                    remember_record(&shared, own.replayed).await;
+                });
+                _ = RT::timeout(QUERY_TIMEOUT, check).await;
+            }
             RT::sleep(match is_urgent {
                 true => (age / 100).clamp(CUTOVER_POLL_INTERVAL, POLL_INTERVAL),
                 false => shared.clock.until_tick(POLL_INTERVAL),
@@ -125,6 +142,56 @@ async fn own_wal<RT: Runtime, D: Database, C: Clock>(
     };
     is_usable.then_some(())?;
     RT::timeout(QUERY_TIMEOUT, shared.database.follower_wal()).await.ok()?.ok()
+}
+
+/// Checks whether the source's primary at `address` has lost WAL that the sealed standby has
+/// `replayed`. A failed query proves nothing, and the regular probe repeats the comparison.
+pub(super) async fn is_source_reverted<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    state: &ClusterState,
+    address: &str,
+    replayed: DurableLsn,
+) -> bool {
+    let Some(record) = remember_record(shared, replayed).await else { return false };
+    match shared.database.query_source(address, true, QUERY_TIMEOUT).await {
+        Ok(primary) => compare_record(shared, state, address, &primary, record).await,
+        Err(_) => false,
+    }
+}
+
+/// Advances the remembered record towards `replayed`, and returns it.
+async fn remember_record<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    replayed: DurableLsn,
+) -> Option<ReplayedRecord> {
+    let guard = shared.lock().postmaster.guard.clone();
+    let found = shared.database.replayed_record(replayed).await;
+    let mut inner = shared.lock();
+    let known = inner.postmaster.replayed_record;
+    if inner.postmaster.guard == guard && found.map(|r| r.end) > known.map(|r| r.end) {
+        inner.postmaster.replayed_record = found;
+    }
+    inner.postmaster.replayed_record
+}
+
+/// Records the finding and returns `true` if the source's `primary` has lost `record`.
+async fn compare_record<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    state: &ClusterState,
+    address: &str,
+    primary: &SourceServerState,
+    record: ReplayedRecord,
+) -> bool {
+    let found = shared.database.source_record_header(address, record, QUERY_TIMEOUT).await;
+    let mut inner = shared.lock();
+    // A clone may have begun since the record was read.
+    let is_lost = inner.record.data == DataMark::Intact
+        && inner.postmaster.replayed_record == Some(record)
+        && has_lost_record(state, primary, record, found.ok().flatten());
+    if is_lost {
+        inner.findings.ahead_of_source = inner.findings.ahead_of_source.or(Some(record.end));
+    }
+    is_lost
 }
 
 fn publish<D: Database, C: Clock>(

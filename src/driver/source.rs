@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::{Error, SourceAccess};
 use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::source::{RecordHeaderBytes, ReplayedRecord};
 use quorate_domain::protocol::flushed::replayable;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
@@ -124,6 +125,14 @@ impl PgDatabase {
         Ok(())
     }
 
+    async fn take_probe(&self, address: &str, timeout: Duration) -> Result<SourceProbe> {
+        let open = self.source_state.probes.lock_unpoisoned().remove(address);
+        match open.filter(|probe| !probe.is_closed()) {
+            Some(probe) => Ok(probe),
+            None => SourceProbe::connect(&self.remote(address)?, timeout).await.map_err(error::sql),
+        }
+    }
+
     async fn query_server(
         &self,
         address: &str,
@@ -131,14 +140,7 @@ impl PgDatabase {
         timeout: Duration,
     ) -> Result<SourceServerState> {
         let state = &self.source_state;
-        let open =
-            state.probes.lock_unpoisoned().remove(address).filter(|probe| !probe.is_closed());
-        let mut probe = match open {
-            Some(probe) => probe,
-            None => {
-                SourceProbe::connect(&self.remote(address)?, timeout).await.map_err(error::sql)?
-            }
-        };
+        let mut probe = self.take_probe(address, timeout).await?;
         let slot = self.slot_on(address).filter(|_| self.is_source(address));
         let sample = probe.sample(slot.as_deref().unwrap_or_default()).await.map_err(error::sql)?;
         if state.known.lock_unpoisoned().as_ref().is_none_or(|(_, id)| *id != sample.system_id) {
@@ -190,6 +192,27 @@ impl SourceAccess for PgDatabase {
             warn!(%error, "could not write the password for the source");
         }
         Box::pin(self.query_server(address, wants_slot, timeout)).await
+    }
+
+    async fn replayed_record(&self, replayed: DurableLsn) -> Option<ReplayedRecord> {
+        let (dir, bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await.ok()?);
+        blocking(move || reader::replayed_record(&dir, bytes, replayed)).await.ok()?
+    }
+
+    async fn source_record_header(
+        &self,
+        address: &str,
+        record: ReplayedRecord,
+        timeout: Duration,
+    ) -> Result<Option<RecordHeaderBytes>> {
+        let segment_bytes = self.segment_bytes().await?;
+        let probe = Box::pin(self.take_probe(address, timeout)).await?;
+        let header = probe.read_record_header(record, segment_bytes).await;
+        // A server that refuses the read must not cost a login at every poll.
+        if header.as_ref().err().is_none_or(|error| error.is_from_server()) {
+            self.source_state.probes.lock_unpoisoned().insert(address.to_owned(), probe);
+        }
+        header.map_err(error::sql)
     }
 
     async fn follower_wal(&self) -> Result<FollowerWal> {

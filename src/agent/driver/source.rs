@@ -3,6 +3,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::source::{RecordHeaderBytes, ReplayedRecord};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::source::{FollowerWal, SourceServerState};
 
@@ -23,6 +25,25 @@ pub trait SourceAccess: Send + Sync + 'static {
         _timeout: Duration,
     ) -> impl Future<Output = Result<SourceServerState>> + Send {
         async { Err(Error::Host("following a source is not supported".to_owned())) }
+    }
+
+    /// Reads a record of the local WAL shortly before the standby's replay LSN.
+    fn replayed_record(
+        &self,
+        _replayed: DurableLsn,
+    ) -> impl Future<Output = Option<ReplayedRecord>> + Send {
+        async { None }
+    }
+
+    /// Reads what a server of the source has in place of the header of `record`. Returns `None` if
+    /// it does not have that WAL page.
+    fn source_record_header(
+        &self,
+        _address: &str,
+        _record: ReplayedRecord,
+        _timeout: Duration,
+    ) -> impl Future<Output = Result<Option<RecordHeaderBytes>>> + Send {
+        async { Ok(None) }
     }
 
     /// Returns the current end of the running standby's WAL.

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::desired::{DesiredState, StandbyDuty};
 use quorate_domain::member::member_record::DataMark;
+use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::member::source::{Takeover, remembers_revert, takeover};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::observation::DataDirState;
@@ -16,8 +18,11 @@ use tracing::info;
 
 use super::{SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
 use crate::driver::{Database, Error, PeerStatus};
+use crate::source_probe::is_source_reverted;
 
 const PROBLEM_KEY: &str = "source";
+/// Time for which the comparison of WAL with the source may delay streaming.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Brings the member record in line with the cluster's source. Returns a delay if the member
@@ -74,6 +79,26 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.update_record(|r| r.follows_source = follows).await?;
         }
         Ok(None)
+    }
+
+    /// Checks whether a sealed standby must not stream, because its source has lost WAL that it has
+    /// replayed. The next step records that.
+    pub(super) async fn is_ahead_of_source(
+        &self,
+        duty: &StandbyDuty,
+        state: &ClusterState,
+    ) -> bool {
+        let replayed = match &self.shared.lock().process {
+            ProcessState::Sealed { position: Some(at), .. } if duty.external => {
+                DurableLsn { epoch: at.wal_epoch, lsn: at.lsn }
+            }
+            _ => return false,
+        };
+        let work = Box::pin(async {
+            Ok(is_source_reverted(&self.shared, state, &duty.address, replayed).await)
+        });
+        let what = "comparing WAL with the source";
+        self.interruptible(what, COMPARISON_TIMEOUT, work).await.unwrap_or(false)
     }
 
     /// Resets the member record, whose epochs belong to an earlier cluster of this name. Returns a

@@ -352,7 +352,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         duty: &StandbyDuty,
         state: &ClusterState,
     ) -> Result<(), Error> {
-        if !self.is_upstream_usable(duty, state).await {
+        if !self.is_upstream_usable(duty, state).await || self.is_ahead_of_source(duty, state).await
+        {
             return Ok(());
         }
         // The catch-up target of a copy refers to another primary's WAL.

@@ -93,7 +93,7 @@ pub struct MemberRecord {
     /// Whether the cluster last followed a source. A recovered control plane may have forgotten that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_source: bool,
-    /// The replay LSN at which the source's primary was found to have less WAL of the same timeline.
+    /// The replay LSN at which the source's primary was found to have less or other WAL of the same timeline.
     /// Only a clone or a promotion clears it: the source reuses those LSNs, and `pg_rewind` sees no fork.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_of_source: Option<DurableLsn>,

@@ -8,7 +8,7 @@ use crate::protocol::lineage::WalRelation;
 use crate::state::ClusterState;
 use crate::state::adoption::AdoptableData;
 use crate::state::alarm::{Alarm, AlarmCode};
-use crate::state::source::{SourceReport, source_name};
+use crate::state::source::{SourceReport, SourceServerState, source_name};
 
 /// Returns the desired state of a member of a following cluster.
 pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
@@ -54,6 +54,31 @@ pub fn ahead_of_source(
     let own = previous.own?.replayed.min(current.own?.replayed);
     let is_followed = primary.lineage.as_ref() == Some(&state.lineage);
     (is_followed && own.epoch == primary.end.epoch && own.lsn > primary.end.lsn).then_some(own)
+}
+
+/// The bytes of an `XLogRecord`, which include the checksum of the whole record.
+pub type RecordHeaderBytes = [u8; 24];
+
+/// An intact WAL record that a standby has replayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplayedRecord {
+    pub start: Lsn,
+    /// The record's end, and the timeline of the segment that has it.
+    pub end: DurableLsn,
+    pub header: RecordHeaderBytes,
+}
+
+/// Checks whether the source's `primary` has lost `record`, which was replayed before the primary was
+/// queried. `found` is what the primary has in place of its header, if that could be read afterwards.
+pub fn has_lost_record(
+    state: &ClusterState,
+    primary: &SourceServerState,
+    record: ReplayedRecord,
+    found: Option<RecordHeaderBytes>,
+) -> bool {
+    primary.lineage.as_ref() == Some(&state.lineage)
+        && primary.end.epoch == record.end.epoch
+        && (primary.end.lsn < record.end.lsn || found.is_some_and(|bytes| bytes != record.header))
 }
 
 /// Checks whether it still matters that `member` was [ahead of its source](ahead_of_source). Once it is

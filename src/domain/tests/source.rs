@@ -5,7 +5,7 @@ use quorate_types::{Epoch, Lsn};
 use crate::fixture::*;
 use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
-use crate::member::source::{ahead_of_source, remembers_revert};
+use crate::member::source::{ReplayedRecord, ahead_of_source, has_lost_record, remembers_revert};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::zones::CrossZoneCommit;
 use crate::state::alarm::{Alarm, AlarmCode};
@@ -477,6 +477,23 @@ fn member_is_ahead_only_of_a_primary_that_was_queried_later() {
     assert_eq!(ahead_of_source(bench.state(), &ahead, &level), None);
     assert_eq!(ahead_of_source(bench.state(), &ahead, &ahead_of(false)), None);
     assert_eq!(ahead_of_source(bench.state(), &ahead, &ahead), Some(later));
+}
+
+#[test]
+fn record_is_lost_only_if_the_primary_of_its_timeline_has_less_or_other_wal() {
+    let bench = following();
+    let is_lost = |is_primary, end, found| {
+        let server = source_report(&bench, &[is_primary]).servers.into_values().next().unwrap();
+        let record = ReplayedRecord { start: Lsn(8), end, header: [1; 24] };
+        has_lost_record(bench.state(), &server, record, found)
+    };
+    let (same, other) = (Some([1; 24]), Some([2; 24]));
+    assert!(is_lost(true, END, other));
+    assert!(is_lost(true, DurableLsn { lsn: Lsn(600), ..END }, None));
+    assert!(!is_lost(true, END, same));
+    assert!(!is_lost(true, END, None));
+    assert!(!is_lost(false, END, other));
+    assert!(!is_lost(true, DurableLsn { epoch: END.epoch.next(), ..END }, other));
 }
 
 #[test]

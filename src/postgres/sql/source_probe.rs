@@ -3,15 +3,18 @@
 use std::time::Duration;
 
 use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::source::{RecordHeaderBytes, ReplayedRecord};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::source::SourceServerState;
 use quorate_pgwire::quote;
-use quorate_types::{Epoch, SystemId};
+use quorate_types::{Epoch, SystemId, hex};
 
 use crate::source::unsafe_setting::disabled_protections;
 use crate::sql::assignment::{ASSIGNMENT_SQL, Assignment};
 use crate::sql::connection::{Connection, Error, Row};
 use crate::sql::remote::RemoteServer;
+use crate::wal::Segment;
+use crate::wal::layout::{self, PageHeader, RECORD_HEADER_BYTES};
 use crate::wal::timeline_history::{self, TimelineHistory};
 
 /// The query after its first column. Only superusers and monitoring roles see a WAL receiver's
@@ -101,6 +104,28 @@ impl SourceProbe {
             .await?;
         let history = TimelineHistory::parse(epoch.timeline(), row.text("text")?);
         Ok(history.map_err(|error| Error::InvalidColumn(error.to_string()))?.lineage())
+    }
+
+    /// Reads what the server has in place of the header of `record`. Returns `None` if it does not
+    /// have that page.
+    pub async fn read_record_header(
+        &self,
+        record: ReplayedRecord,
+        segment_bytes: u64,
+    ) -> Result<Option<RecordHeaderBytes>, Error> {
+        let segment = Segment::containing(record.end.epoch.timeline(), record.start, segment_bytes);
+        let (address, offset) =
+            (layout::page_start(record.start.0), layout::page_offset(record.start.0));
+        let sql = format!(
+            "SELECT encode(pg_read_binary_file('pg_wal/{}', {}, {}, true), 'hex') AS page",
+            segment.file_name(segment_bytes),
+            address % segment_bytes,
+            offset + RECORD_HEADER_BYTES
+        );
+        let page = self.row(&sql).await?.optional("page")?.and_then(hex::decode);
+        // A page that was recycled or never written has another address.
+        let page = page.filter(|page| PageHeader(page).address() == Some(address));
+        Ok(page.and_then(|page| layout::field(&page, offset)))
     }
 
     /// Creates a wanted slot on a primary, and drops one that would retain WAL for nobody.

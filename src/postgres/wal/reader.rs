@@ -5,11 +5,14 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::source::ReplayedRecord;
 use quorate_host::fs::{self, File};
 use quorate_types::Lsn;
 
+use super::Segment;
 use super::decoder::{InvalidWal, WalDecoder};
-use super::layout::{PAGE_BYTES, page_start};
+use super::layout::{PAGE_BYTES, RECORD_HEADER_BYTES, field, page_offset, page_start};
 use super::record::Record;
 use crate::files;
 
@@ -35,6 +38,31 @@ pub fn ends_with_shutdown(wal_dir: &Path, segment_bytes: u64, end: Lsn) -> bool 
         let last = std::iter::from_fn(|| reader.next_before(end).ok()?).last();
         last.is_some_and(|record| record.end == end && record.is_shutdown_checkpoint())
     })
+}
+
+/// Returns an intact record shortly before `replayed`, whose header lies within one page.
+pub fn replayed_record(
+    wal_dir: &Path,
+    segment_bytes: u64,
+    replayed: DurableLsn,
+) -> Option<ReplayedRecord> {
+    let open = |number: u64| {
+        let segment = Segment { timeline: replayed.epoch.timeline(), number };
+        let path = wal_dir.join(segment.file_name(segment_bytes));
+        fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).map(Some)
+    };
+    // A standby can replay a segment switch before the primary has flushed up to its `end`.
+    let is_comparable = |record: &Record| {
+        !record.is_segment_switch()
+            && page_offset(record.lsn.0) + RECORD_HEADER_BYTES <= PAGE_BYTES as usize
+    };
+    let record = [1, 1 + PAGE_BYTES, 1 + 8 * PAGE_BYTES].into_iter().find_map(|distance| {
+        let decoder = WalDecoder::at_page_of(Lsn(replayed.lsn.0.saturating_sub(distance)), 0);
+        let mut reader = WalReader::new(decoder, segment_bytes, open);
+        std::iter::from_fn(|| reader.next_before(replayed.lsn).ok()?).filter(is_comparable).last()
+    })?;
+    let end = DurableLsn { lsn: record.end, ..replayed };
+    Some(ReplayedRecord { start: record.lsn, end, header: field(&record.bytes, 0)? })
 }
 
 /// Opens a segment by its number. Returns `None` if there is no such file.
