@@ -81,6 +81,7 @@ async fn manually_promoted_standby_archives_nothing() {
 
 /// Earlier releases archived such a timeline.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
 async fn foreign_timeline_in_the_repository_is_reported_and_not_cloned() {
     let dir = restored::repository_dir();
     let backup = restored::backup_section(dir.path(), 0);
