@@ -1,4 +1,5 @@
-//! Queries the servers of the cluster's source. The leader decides what the results mean.
+//! Queries the servers of the cluster's source for the leader, and checks that its primary still has
+//! the WAL that this member has replayed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use futures_util::future::join_all;
 use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
-use quorate_domain::member::source::{ReplayedRecord, ahead_of_source, has_lost_record};
+use quorate_domain::member::source::{ReplayedRecord, has_lost_record};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{Alarm, AlarmCode, bounded};
 use quorate_domain::state::source::{
@@ -63,7 +64,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
             let record = shared.lock().postmaster.replayed_record;
             let report =
                 probe::<RT, D, C>(&shared, state, source, &mut unreachable, retry_timeout).await;
-            let own = report.own.filter(|_| !is_urgent);
+            let own = report.own.filter(|_| !is_urgent && source.primary.is_some());
             let primary = source.primary.as_ref().and_then(|at| report.servers.get(at)).cloned();
             publish(&shared, state, report, is_urgent);
             if let Some(own) = own {
@@ -216,10 +217,6 @@ fn publish<D: Database, C: Clock>(
             .source
             .as_ref()
             .is_none_or(|old| roles(old) != roles(&report) || (is_urgent && *old != report));
-        // A clone may have begun since the member's LSN was read.
-        let previous = inner.source.as_ref().filter(|_| inner.record.data == DataMark::Intact);
-        let ahead = previous.and_then(|old| ahead_of_source(state, old, &report));
-        inner.findings.ahead_of_source = inner.findings.ahead_of_source.or(ahead);
         inner.source = Some(report);
         is_event.then_some(())
     });

@@ -214,6 +214,9 @@ pub(super) async fn outdated_settings(
     Ok(problems)
 }
 
+/// The smallest WAL segment size, which divides all others.
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+
 /// Finds members that are ahead of `primary` on its timeline, which means that it has lost WAL. Such a
 /// member lacks the primary's later commits, although its LSN says otherwise.
 pub(super) async fn diverged_members(
@@ -228,7 +231,9 @@ pub(super) async fn diverged_members(
         };
         // Read second, so that it includes all that the member can have received.
         let source = primary.state().await?;
-        if source.is_primary && own.timeline == source.timeline && own.lsn > source.lsn {
+        // A standby can replay a segment switch before the primary has flushed the rest of the segment.
+        let is_ahead = own.lsn > source.lsn && !own.lsn.0.is_multiple_of(SEGMENT_BYTES_MIN);
+        if source.is_primary && own.timeline == source.timeline && is_ahead {
             problems.push(format!(
                 "{name} has replayed timeline {} up to {}, but {} has it only up to {}, as after a \
                  restore; save the rows that only {name} has, and run `hactl reinit {name}`",

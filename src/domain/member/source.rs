@@ -8,7 +8,7 @@ use crate::protocol::lineage::WalRelation;
 use crate::state::ClusterState;
 use crate::state::adoption::AdoptableData;
 use crate::state::alarm::{Alarm, AlarmCode};
-use crate::state::source::{SourceReport, SourceServerState, source_name};
+use crate::state::source::{SourceServerState, source_name};
 
 /// Returns the desired state of a member of a following cluster.
 pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
@@ -43,19 +43,6 @@ pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState
     })
 }
 
-/// Returns the member's replay LSN if the source's primary has less WAL of that timeline, and so has
-/// lost some. A report has the member's LSN from after its queries, so the `previous` one must agree.
-pub fn ahead_of_source(
-    state: &ClusterState,
-    previous: &SourceReport,
-    current: &SourceReport,
-) -> Option<DurableLsn> {
-    let primary = current.servers.get(state.followed_source()?.primary.as_ref()?)?;
-    let own = previous.own?.replayed.min(current.own?.replayed);
-    let is_followed = primary.lineage.as_ref() == Some(&state.lineage);
-    (is_followed && own.epoch == primary.end.epoch && own.lsn > primary.end.lsn).then_some(own)
-}
-
 /// The bytes of an `XLogRecord`, which include the checksum of the whole record.
 pub type RecordHeaderBytes = [u8; 24];
 
@@ -81,13 +68,13 @@ pub fn has_lost_record(
         && (primary.end.lsn < record.end.lsn || found.is_some_and(|bytes| bytes != record.header))
 }
 
-/// Checks whether it still matters that `member` was [ahead of its source](ahead_of_source). Once it is
+/// Checks whether it still matters that `member` was [ahead of its source](has_lost_record). Once it is
 /// the primary, as after a forced promotion, its data is the cluster's, and it cannot be re-cloned.
 pub fn remembers_revert(state: &ClusterState, member: &MemberName) -> bool {
     state.active_primary() != Some(member)
 }
 
-/// Returns the alarm of a member that was found [ahead of its source](ahead_of_source).
+/// Returns the alarm of a member that was found [ahead of its source](has_lost_record).
 pub fn reverted_source_alarm(member: &MemberName, own: DurableLsn) -> Alarm {
     let text = format!(
         "{member} has replayed timeline {} up to {}, but the source's primary has lost that WAL, as \

@@ -5,7 +5,7 @@ use quorate_types::{Epoch, Lsn};
 use crate::fixture::*;
 use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
-use crate::member::source::{ReplayedRecord, ahead_of_source, has_lost_record, remembers_revert};
+use crate::member::source::{ReplayedRecord, has_lost_record, remembers_revert};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::zones::CrossZoneCommit;
 use crate::state::alarm::{Alarm, AlarmCode};
@@ -462,21 +462,6 @@ fn hold_is_refused_while_a_member_has_other_collations() {
         let refusal = live.check_source_step(&hold, false).err();
         assert_eq!(refusal.map(|refusal| refusal.rule().name), rule, "{verdict:?}");
     }
-}
-
-#[test]
-fn member_is_ahead_only_of_a_primary_that_was_queried_later() {
-    let bench = following();
-    let later = DurableLsn { lsn: Lsn(600), ..END };
-    let ahead_of = |is_primary| {
-        let report = source_report(&bench, &[is_primary]);
-        SourceReport { own: report.own.map(|own| FollowerWal { replayed: later, ..own }), ..report }
-    };
-    let (level, ahead) = (source_report(&bench, &[true]), ahead_of(true));
-    assert_eq!(ahead_of_source(bench.state(), &level, &ahead), None);
-    assert_eq!(ahead_of_source(bench.state(), &ahead, &level), None);
-    assert_eq!(ahead_of_source(bench.state(), &ahead, &ahead_of(false)), None);
-    assert_eq!(ahead_of_source(bench.state(), &ahead, &ahead), Some(later));
 }
 
 #[test]
