@@ -105,11 +105,18 @@ async fn probe<RT: Runtime, D: Database, C: Clock>(
 ) -> SourceReport {
     shared.database.set_source(state);
     let follows = state.followed_source().is_some() && shared.lock().record.life >= source.life;
+    let is_held = {
+        let record = &shared.lock().record;
+        record.ahead_of_source.is_some() && record.data != DataMark::Replacing
+    };
+    // A member that has stopped streaming for good would fill the source's disk.
+    let wants_slot =
+        follows && (!is_held || state.reinit_operation_id(&shared.member.name).is_some());
     let mut queries = Vec::new();
     for address in &source.config.addresses {
         let timeout = if unreachable.contains(address) { retry_timeout } else { QUERY_TIMEOUT };
         queries.push(async move {
-            let query = shared.database.query_source(address, follows, QUERY_TIMEOUT);
+            let query = shared.database.query_source(address, wants_slot, QUERY_TIMEOUT);
             (address.clone(), RT::timeout(timeout, query).await.ok())
         });
     }
