@@ -190,7 +190,7 @@ async fn compare_record<D: Database, C: Clock>(
     primary: &SourceServerState,
     record: ReplayedRecord,
 ) -> bool {
-    let found = shared.database.source_record_header(address, record, QUERY_TIMEOUT).await;
+    let found = shared.database.source_record_header(address, record).await;
     let mut inner = shared.lock();
     // A clone may have begun since the record was read.
     let is_lost = inner.record.data == DataMark::Intact

@@ -125,14 +125,6 @@ impl PgDatabase {
         Ok(())
     }
 
-    async fn take_probe(&self, address: &str, timeout: Duration) -> Result<SourceProbe> {
-        let open = self.source_state.probes.lock_unpoisoned().remove(address);
-        match open.filter(|probe| !probe.is_closed()) {
-            Some(probe) => Ok(probe),
-            None => SourceProbe::connect(&self.remote(address)?, timeout).await.map_err(error::sql),
-        }
-    }
-
     async fn query_server(
         &self,
         address: &str,
@@ -140,7 +132,14 @@ impl PgDatabase {
         timeout: Duration,
     ) -> Result<SourceServerState> {
         let state = &self.source_state;
-        let mut probe = self.take_probe(address, timeout).await?;
+        let open =
+            state.probes.lock_unpoisoned().remove(address).filter(|probe| !probe.is_closed());
+        let mut probe = match open {
+            Some(probe) => probe,
+            None => {
+                SourceProbe::connect(&self.remote(address)?, timeout).await.map_err(error::sql)?
+            }
+        };
         let slot = self.slot_on(address).filter(|_| self.is_source(address));
         let sample = probe.sample(slot.as_deref().unwrap_or_default()).await.map_err(error::sql)?;
         if state.known.lock_unpoisoned().as_ref().is_none_or(|(_, id)| *id != sample.system_id) {
@@ -203,10 +202,11 @@ impl SourceAccess for PgDatabase {
         &self,
         address: &str,
         record: ReplayedRecord,
-        timeout: Duration,
     ) -> Result<Option<RecordHeaderBytes>> {
         let segment_bytes = self.segment_bytes().await?;
-        let probe = Box::pin(self.take_probe(address, timeout)).await?;
+        // A new connection could reach another server than the last query did.
+        let probe = self.source_state.probes.lock_unpoisoned().remove(address);
+        let Some(probe) = probe else { return Ok(None) };
         let header = probe.read_record_header(record, segment_bytes).await;
         // A server that refuses the read must not cost a login at every poll.
         if header.as_ref().err().is_none_or(|error| error.is_from_server()) {

@@ -41,7 +41,6 @@ pub trait SourceAccess: Send + Sync + 'static {
         &self,
         _address: &str,
         _record: ReplayedRecord,
-        _timeout: Duration,
     ) -> impl Future<Output = Result<Option<RecordHeaderBytes>>> + Send {
         async { Ok(None) }
     }

@@ -82,7 +82,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Checks whether a sealed standby must not stream, because its source has lost WAL that it has
-    /// replayed. The next step records that.
+    /// replayed. The next step records that. An interrupted check keeps the standby sealed too.
     pub(super) async fn is_ahead_of_source(
         &self,
         duty: &StandbyDuty,
@@ -98,7 +98,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Ok(is_source_reverted(&self.shared, state, &duty.address, replayed).await)
         });
         let what = "comparing WAL with the source";
-        self.interruptible(what, COMPARISON_TIMEOUT, work).await.unwrap_or(false)
+        let result = self.interruptible(what, COMPARISON_TIMEOUT, work).await;
+        result.unwrap_or_else(|_| self.is_superseded())
     }
 
     /// Resets the member record, whose epochs belong to an earlier cluster of this name. Returns a

@@ -106,13 +106,17 @@ impl SourceProbe {
         Ok(history.map_err(|error| Error::InvalidColumn(error.to_string()))?.lineage())
     }
 
-    /// Reads what the server has in place of the header of `record`. Returns `None` if it does not
-    /// have that page.
+    /// Reads what the server has in place of the header of `record`. Returns `None` unless it is
+    /// the primary of that timeline and has that page.
     pub async fn read_record_header(
         &self,
         record: ReplayedRecord,
         segment_bytes: u64,
     ) -> Result<Option<RecordHeaderBytes>, Error> {
+        let own = self.lineage.as_ref().and_then(Lineage::last);
+        if own.is_none_or(|own| own.epoch != record.end.epoch) {
+            return Ok(None);
+        }
         let segment = Segment::containing(record.end.epoch.timeline(), record.start, segment_bytes);
         let (address, offset) =
             (layout::page_start(record.start.0), layout::page_offset(record.start.0));

@@ -48,8 +48,7 @@ pub fn replayed_record(
 ) -> Option<ReplayedRecord> {
     let open = |number: u64| {
         let segment = Segment { timeline: replayed.epoch.timeline(), number };
-        let path = wal_dir.join(segment.file_name(segment_bytes));
-        fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).map(Some)
+        open_segment(&wal_dir.join(segment.file_name(segment_bytes))).map(Some)
     };
     // A standby can replay a segment switch before the primary has flushed up to its `end`.
     let is_comparable = |record: &Record| {
@@ -63,6 +62,11 @@ pub fn replayed_record(
     })?;
     let end = DurableLsn { lsn: record.end, ..replayed };
     Some(ReplayedRecord { start: record.lsn, end, header: field(&record.bytes, 0)? })
+}
+
+fn open_segment(path: &Path) -> io::Result<File> {
+    // PostgreSQL's user controls the path, and could make it a FIFO.
+    fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)
 }
 
 /// Opens a segment by its number. Returns `None` if there is no such file.
@@ -96,9 +100,7 @@ impl<'a> WalReader<'a> {
         let paths: BTreeMap<_, _> =
             segments.iter().map(|s| (s.number, wal_dir.join(s.file_name(segment_bytes)))).collect();
         Ok(Self::new(decoder, segment_bytes, move |number| {
-            let Some(path) = paths.get(&number) else { return Ok(None) };
-            // PostgreSQL's user controls the path, and could make it a FIFO.
-            fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).map(Some)
+            paths.get(&number).map(|path| open_segment(path)).transpose()
         }))
     }
 
