@@ -41,10 +41,10 @@ pub enum Error {
         /// and now runs the primary.
         leader: String,
     },
-    /// The repositories have a timeline that the primary does not descend from, and a restore would
+    /// The repositories have WAL that the primary does not descend from, and a restore would
     /// follow it. The hint removes nothing, because the primary may have been replaced meanwhile.
     #[error(
-        "timeline {0} in the backup repositories is not in the history of this primary. Hint: see \
+        "timeline {0} in the backup repositories does not match the WAL of this primary. Hint: see \
          docs/reference/backups.md#a-foreign-timeline"
     )]
     ForeignTimeline(Timeline),

@@ -60,7 +60,7 @@ labeled! {
         StartupParameters = "startup_parameters",
         /// It has a custom setting that must be NULL for the next client.
         CustomSetting = "custom_setting",
-        /// Its functions may have the variable types of another `search_path`.
+        /// Its functions may have the variable types of another client or `search_path`.
         SearchPath = "search_path",
         /// A `postgres_fdw` connection.
         ForeignConnection = "foreign_connection",

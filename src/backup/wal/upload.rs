@@ -161,7 +161,8 @@ impl WalUploader {
     /// timeline history. `timeline` and `flushed` are the running primary's timeline and flush LSN.
     ///
     /// # Errors
-    /// A repository or a file operation fails. Nothing is lost: retry.
+    /// A repository or a file operation fails. Nothing is lost: retry. [`Error::ForeignTimeline`]
+    /// lasts until an operator intervenes.
     ///
     /// # Panics
     /// The system's random number generator fails.

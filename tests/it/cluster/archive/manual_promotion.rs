@@ -104,7 +104,7 @@ async fn foreign_timeline_in_the_repository_is_reported_and_not_cloned() {
     promoted.daemon().signal(libc::SIGCONT);
     cluster.wait_for_event(&["promoted-by-hand"]).await;
     cluster.wait_healthy().await;
-    let problem = format!("timeline {next} in the backup repositories is not in the history");
+    let problem = format!("timeline {next} in the backup repositories does not match");
     // As in an upgrade. The next process reads the repository when it starts.
     primary.backup_scheduler().expect("the backup process runs").signal(libc::SIGKILL);
     wait_for_problem(primary, &problem).await;
