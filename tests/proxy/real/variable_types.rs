@@ -355,3 +355,20 @@ async fn types_follow_a_temporary_table_with_a_name_of_several_schemas() {
     let hides = ["CREATE TEMP TABLE orders AS SELECT 19 AS tax, 100 AS price", NET];
     assert_same_as_direct(DEFAULT_A, [&[NET], &hides]).await;
 }
+
+/// The client can neither log in nor use the open connection, so waiting for the pool would not help.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_password_is_reported_if_all_backends_have_other_types() {
+    let pooled = PoolFixture::start_on(Postgres::primary(), "", |s| s.pool_size = 4).await;
+    pooled.administer(&format!("{SCHEMA}; {DEFAULT_A}")).await;
+    let (a, b) = (connect_app(pooled.port).await, connect_app(pooled.port).await);
+    let pid = value_or_sqlstate(&a, BACKEND_OF_NET).await;
+    let close_others = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app' AND pid <> {pid}"
+    );
+    pooled.administer("ALTER ROLE app PASSWORD 'changed'").await;
+    pooled.administer(&close_others).await;
+    pooled.until_backends(1, "true").await;
+    assert_eq!(value_or_sqlstate(&b, NET).await, "28P01");
+    assert_eq!(value_or_sqlstate(&a, BACKEND_OF_NET).await, pid);
+}

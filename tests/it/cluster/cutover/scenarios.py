@@ -541,6 +541,7 @@ def reverted_source():
     print("-- the alarm outlasts the source's lag, until the member is re-cloned")
     until("the alarm", lambda: "lost that WAL" in attempt("n1", "hactl status -o json")[1], 60)
     until("the member stops streaming", lambda: try_sql("n1", "SHOW primary_conninfo") == [""], 30)
+    until("the member retains no WAL", lambda: sql("pg1", "TABLE pg_replication_slots") == [], 30)
     until("the member gets no reads", lambda: not reads_from_standby("n1"), 30)
     sql("pg1", "INSERT INTO ledger SELECT generate_series(1, 100000)")
     refused("n1", promote_with(STOP), "hactl reinit n1")
