@@ -154,7 +154,7 @@ impl SourceProbe {
 }
 
 fn unsafe_settings(row: &Row) -> Result<Vec<String>, Error> {
-    if row.flag("standby")? || row.flag("is_member")? {
+    if row.flag("standby")? || row.optional("assignment")?.is_some() {
         return Ok(Vec::new());
     }
     let mut found = disabled_protections(|name| row.flag(name).is_ok_and(|is_on| !is_on));
