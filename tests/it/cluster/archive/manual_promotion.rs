@@ -123,6 +123,8 @@ async fn foreign_timeline_in_the_repository_is_reported_and_not_cloned() {
     wait_for_problem(promoted, &problem).await;
     std::fs::remove_dir_all(&objects[1]).expect("remove the WAL");
     std::fs::remove_file(&objects[0]).expect("remove the history");
+    // The clone lacks some of the unarchived WAL, which the other members upload only later.
+    assert_eq!(take_backup(cluster, promoted).await.code, 0);
     cluster.wait_for_rows(15).await;
     writer.stop().await;
     restored::wait_for_archive(cluster).await;
