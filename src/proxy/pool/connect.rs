@@ -238,6 +238,7 @@ impl PoolConnector {
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         let (pool, previous) = self.pool(address);
         let mut can_open = !(self.keys.are_outdated() && self.pools.has_class(&pool, &self.class));
+        let mut has_failed = false;
         loop {
             let request = self.request(epoch, previous, can_open);
             let until =
@@ -308,8 +309,10 @@ impl PoolConnector {
                 Err(failure) => failure,
             };
             // An established session does not depend on a later login while it can use an existing
-            // connection.
-            if epoch.is_some() && self.pools.has_class(&pool, &self.class) {
+            // connection. One with another client's types never becomes usable.
+            let has_waited = std::mem::replace(&mut has_failed, true);
+            let is_futile = has_waited && self.types.is_some() && !is_full;
+            if epoch.is_some() && !is_futile && self.pools.has_class(&pool, &self.class) {
                 can_open = false;
             } else if is_full {
                 return Err(LoginFailure::TryNextServer(failure.to_string()));
