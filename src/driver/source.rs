@@ -13,6 +13,7 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::source::{FollowerWal, Source, SourceServerState, SourceStage};
 use quorate_postgres::auth::credentials::Login;
 use quorate_postgres::auth::internal_roles;
+use quorate_postgres::source::unsafe_setting::UnsafeSettings;
 use quorate_postgres::sql::remote::RemoteServer;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::source_probe::SourceProbe;
@@ -35,7 +36,7 @@ pub(crate) struct SourceState {
     /// The last failure to maintain the slot, so that it is logged once.
     slot_error: Mutex<String>,
     /// The unsafe settings in each server's last answer.
-    unsafe_settings: Mutex<BTreeMap<String, Vec<String>>>,
+    unsafe_settings: Mutex<BTreeMap<String, UnsafeSettings>>,
     pub(crate) local_session: SessionSlot,
 }
 
@@ -56,10 +57,9 @@ impl PgDatabase {
             return Vec::new();
         };
         let found = self.source_state.unsafe_settings.lock_unpoisoned().get(&address).cloned();
-        let alarm = |problem: String| {
-            let subject = format!("source {}", problem.split(' ').next().unwrap_or_default());
+        let alarm = |(name, problem): (&str, String)| {
             let text = format!("on the source's primary {address}, {problem}");
-            Alarm::with_subject(AlarmCode::SettingsChanged, subject, text)
+            Alarm::with_subject(AlarmCode::SettingsChanged, format!("source {name}"), text)
         };
         found.into_iter().flatten().map(alarm).collect()
     }

@@ -8,7 +8,7 @@ pub(crate) mod fence;
 pub mod inventory;
 mod login;
 pub mod primary_search;
-pub(crate) mod unsafe_setting;
+pub mod unsafe_setting;
 
 use std::time::Duration;
 

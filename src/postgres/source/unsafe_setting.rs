@@ -1,5 +1,7 @@
 //! Settings of a source's primary that endanger the data of its followers, or its own commits.
 
+use std::collections::BTreeMap;
+
 use super::SourceSession;
 use crate::sql::connection::Error;
 
@@ -11,10 +13,13 @@ const REQUIRED: [(&str, &str); 2] = [
     ("full_page_writes", "a power failure on a member can corrupt its data"),
 ];
 
+/// The problem and its hint for each unsafe parameter, by name.
+pub type UnsafeSettings = BTreeMap<&'static str, String>;
+
 /// Returns a problem for each required parameter that `is_off`.
-pub(crate) fn disabled_protections(is_off: impl Fn(&str) -> bool) -> Vec<String> {
+pub(crate) fn disabled_protections(is_off: impl Fn(&str) -> bool) -> UnsafeSettings {
     let disabled = REQUIRED.into_iter().filter(|&(name, _)| is_off(name));
-    disabled.map(|(name, risk)| format!("{name} is off, so {risk}; turn it on")).collect()
+    disabled.map(|(name, risk)| (name, format!("{name} is off, so {risk}; turn it on"))).collect()
 }
 
 impl SourceSession {
@@ -22,6 +27,6 @@ impl SourceSession {
     pub async fn unsafe_settings(&self) -> Result<Vec<String>, Error> {
         let disabled = self.values(DISABLED).await?;
         let found = disabled_protections(|name| disabled.iter().any(|off| off == name));
-        Ok(found.iter().map(|text| format!("{}: {text}", self.address)).collect())
+        Ok(found.values().map(|text| format!("{}: {text}", self.address)).collect())
     }
 }

@@ -9,7 +9,7 @@ use quorate_domain::state::source::SourceServerState;
 use quorate_pgwire::quote;
 use quorate_types::{Epoch, SystemId, hex};
 
-use crate::source::unsafe_setting::disabled_protections;
+use crate::source::unsafe_setting::{UnsafeSettings, disabled_protections};
 use crate::sql::assignment::{ASSIGNMENT_SQL, Assignment};
 use crate::sql::connection::{Connection, Error, Row};
 use crate::sql::remote::RemoteServer;
@@ -45,8 +45,8 @@ pub struct SourceProbe {
 pub struct SourceSample {
     pub system_id: SystemId,
     pub server: SourceServerState,
-    /// Settings that endanger data while the cluster follows this server, each with a hint.
-    pub unsafe_settings: Vec<String>,
+    /// Settings that endanger data while the cluster follows this server.
+    pub unsafe_settings: UnsafeSettings,
     /// Whether the server belongs to another Quorate cluster.
     is_member: bool,
     /// Whether the slot is in use; `None` if it does not exist.
@@ -153,13 +153,14 @@ impl SourceProbe {
     }
 }
 
-fn unsafe_settings(row: &Row) -> Result<Vec<String>, Error> {
+fn unsafe_settings(row: &Row) -> Result<UnsafeSettings, Error> {
     if row.flag("standby")? || row.optional("assignment")?.is_some() {
-        return Ok(Vec::new());
+        return Ok(UnsafeSettings::new());
     }
     let mut found = disabled_protections(|name| row.flag(name).is_ok_and(|is_on| !is_on));
     if row.flag("has_wildcard")? {
-        found.push(
+        found.insert(
+            "synchronous_standby_names",
             "synchronous_standby_names contains *, so members acknowledge commits that a failover of \
              the source can lose; list its standbys by name, or under Patroni start a standby"
                 .to_owned(),
