@@ -460,6 +460,41 @@ mod tests {
         assert!(is_refused(reverted.path(), 2, fork + 64).await);
     }
 
+    #[tokio::test]
+    async fn archive_ahead_of_the_primary_is_continued_only_if_its_wal_matches() {
+        let [repository_dir, discarded, reverted] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let repositories = Repositories::directory(repository_dir.path()).unwrap();
+        let (first, archived) = (2 * MIB + 64, 4 * MIB);
+        write(discarded.path(), 1, 1, 2 * MIB, 5 * MIB);
+        for flushed in [first, 3 * MIB + 64, archived] {
+            upload_until(&repositories, discarded.path(), 1, flushed).await;
+        }
+        let is_refused = async |wal: &Path, flushed: u64| {
+            let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
+            let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(1));
+            let started =
+                WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed));
+            match started.await {
+                Err(Error::ForeignTimeline(Timeline(1))) => true,
+                other => other.map(|_| false).unwrap(),
+            }
+        };
+        write(reverted.path(), 1, 9, 2 * MIB, first);
+        assert!(is_refused(reverted.path(), 3 * MIB).await, "padding after a segment switch");
+        for chunk in list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap() {
+            if chunk.to == Lsn(first) {
+                std::fs::write(repository_dir.path().join(chunk.name()), "short").unwrap();
+            }
+        }
+        assert!(is_refused(reverted.path(), first).await, "a damaged chunk");
+
+        assert!(!is_refused(discarded.path(), 3 * MIB).await, "an outdated flush LSN");
+        std::fs::remove_file(discarded.path().join(segment_name(3))).unwrap();
+        for flushed in [archived, 5 * MIB] {
+            assert!(!is_refused(discarded.path(), flushed).await, "a removed segment, {flushed}");
+        }
+    }
+
     /// Fails the upload of a slice while the next one is running. Returns whether a gap appeared.
     async fn failed_upload_leaves_gap() -> bool {
         let [repository_dir, wal] = [(); 2].map(|()| tempfile::tempdir().unwrap());
