@@ -108,7 +108,7 @@ pub(super) enum WalComparison {
     Equal,
     Different,
     NotArchived,
-    /// The chunk is damaged, or the member cannot read that WAL.
+    /// The chunk is damaged, the member cannot read that WAL, or one of them has only zeros.
     Unknown,
 }
 
@@ -134,10 +134,14 @@ pub(super) async fn compare_wal_before(
     };
     let offset = usize::try_from(from.0 - chunk.from.0).unwrap_or_default();
     // Zeros prove nothing: a restored or preallocated segment can be incomplete.
-    let mut pairs = archived[offset..].iter().zip(&local[TIME_BYTES..]);
-    match pairs.any(|(&theirs, &own)| theirs != own && theirs != 0 && own != 0) {
-        true => Ok(WalComparison::Different),
-        false => Ok(WalComparison::Equal),
+    let pairs = archived[offset..].iter().zip(&local[TIME_BYTES..]);
+    let mut written = pairs.filter(|&(&theirs, &own)| theirs != 0 && own != 0).peekable();
+    if written.peek().is_none() {
+        return Ok(WalComparison::Unknown);
+    }
+    match written.all(|(theirs, own)| theirs == own) {
+        true => Ok(WalComparison::Equal),
+        false => Ok(WalComparison::Different),
     }
 }
 

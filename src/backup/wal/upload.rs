@@ -205,8 +205,9 @@ impl WalUploader {
         if let Some((end, _)) = &archived {
             let comparison = uploader.compare_wal(timeline, first..flushed.min(*end)).await?;
             // No other member has WAL of this timeline that its primary has not written yet.
+            // If the WAL is equal, another process has uploaded more since `flushed` was read.
             if comparison == WalComparison::Different
-                || (comparison == WalComparison::NotArchived && *end > flushed)
+                || (comparison != WalComparison::Equal && *end > flushed)
             {
                 return Err(Error::ForeignTimeline(timeline));
             }
