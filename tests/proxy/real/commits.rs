@@ -184,6 +184,33 @@ async fn cancel_waiting_commits(stalled: StalledPrimary) {
     stalled.until_backends(0, "usename = 'app' AND application_name = 'hanode proxy'").await;
 }
 
+/// A manually promoted member has the timeline of the next primary, and other backends under the same
+/// PIDs. One server plays both here, so only the proxy's login shows which of them it has asked.
+#[tokio::test(flavor = "multi_thread")]
+async fn manually_promoted_member_does_not_answer_for_the_primary() {
+    let stalled = StalledPrimary::start(Credentials::Known).await;
+    let client = stalled.client("").await;
+    let commit = run(&client, INSERT);
+    stalled.until_commits_wait(1).await;
+    for sql in [
+        "SET quorate.role = 'standby'",
+        "ALTER SYSTEM SET quorate.role = 'standby'",
+        "ALTER SYSTEM SET log_connections = on",
+        "SELECT pg_reload_conf()",
+    ] {
+        stalled.admin.batch_execute(sql).await.expect(sql);
+    }
+    let role = "SELECT coalesce(current_setting('quorate.role', true), '')";
+    until("the server has reloaded", async || {
+        query_value(&stalled.primary.superuser().await, role).await == "standby"
+    })
+    .await;
+    send_cancel(stalled.port, &client.cancel_token()).await;
+    assert_eq!(outcome(commit).await, "08007");
+    let log = stalled.primary.log();
+    assert!(log.contains("user=app database=postgres application_name=hanode proxy"), "{log}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn other_statements_are_canceled_while_standbys_are_missing() {
     for credentials in [Credentials::Known, Credentials::Unknown] {
