@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::auth::credentials::Credentials;
+use crate::auth::local_catalog::IS_PRIMARY;
 use crate::auth::login::{self, LoginSecret};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{self, StartupMessage, StartupPacket};
@@ -225,14 +226,14 @@ impl<'a> BackendInspector<'a> {
     }
 
     /// Looks up a backend's activity over the proxy's superuser connection to the local server. The
-    /// query returns rows only if that server is the expected primary, which it checks by comparing
-    /// the server's timeline ID with the primary's epoch.
+    /// query returns rows only if that server is the expected primary. Its timeline ID alone does not
+    /// show that, because a manually promoted standby takes the ID of the next epoch.
     async fn query_local_member(&self, sql: &str) -> BackendActivity {
         let Some(local) = &self.connector.cluster.verifiers else {
             return BackendActivity::Unknown;
         };
         let sql = format!(
-            "{sql} WHERE CASE WHEN NOT pg_is_in_recovery() \
+            "{sql} WHERE CASE WHEN {IS_PRIMARY} \
              THEN pg_walfile_name(pg_current_wal_lsn()) LIKE '{:08X}%' END",
             self.epoch
         );
