@@ -5,7 +5,10 @@ use quorate_types::{Epoch, Lsn};
 use crate::fixture::*;
 use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
-use crate::member::source::{ReplayedRecord, has_lost_record, remembers_revert};
+use crate::member::source::{
+    ReplayedRecord, has_lost_record, remembers_revert, reverted_source_alarm,
+};
+use crate::plan::check_restart;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::zones::CrossZoneCommit;
 use crate::state::alarm::{Alarm, AlarmCode};
@@ -508,6 +511,26 @@ fn hold_is_refused_while_a_member_has_wal_that_the_source_lost() {
         let refusal = live.check_source_step(&hold, false).err();
         assert_eq!(refusal.map(|refusal| refusal.rule().name), rule, "{subject}");
     }
+}
+
+#[test]
+fn restart_is_refused_for_a_follower_with_wal_that_the_source_lost() {
+    let rules_against = |bench: &Bench, report: MemberReport| -> Vec<&'static str> {
+        let mut leader = TestLeader::new();
+        leader.receive("b", report);
+        let checked =
+            check_restart(bench.state(), &leader.observed, Some(&m("b")), false, false, leader.now);
+        checked.err().unwrap_or_default().iter().map(|problem| problem.rule().name).collect()
+    };
+    let mut running = standby("b", 1, END.lsn.0);
+    assert!(rules_against(&following(), running.clone()).is_empty());
+    running.alarms.push(reverted_source_alarm(&m("b"), END));
+    let down = MemberReport { guard: None, condition: MemberCondition::Down, ..running.clone() };
+    for report in [running.clone(), down] {
+        assert_eq!(rules_against(&following(), report), ["restart.reverted-source"]);
+    }
+    // After a forced promotion, the member starts and streams again.
+    assert!(rules_against(&Bench::active("a b", 1), running).is_empty());
 }
 
 /// `hactl` reads the source's LSN later than the members have reported theirs.

@@ -545,6 +545,7 @@ def reverted_source():
     until("the member gets no reads", lambda: not reads_from_standby("n1"), 30)
     sql("pg1", "INSERT INTO ledger SELECT generate_series(1, 100000)")
     refused("n1", promote_with(STOP), "hactl reinit n1")
+    refused("n1", "hactl restart n1 --yes", "the source has lost", "hactl reinit")
     assert sql("n1", "SELECT count(*) FROM ledger") == ["50000"]
     run("n1", "hactl reinit --yes n1")
     dry_run = f"{promote_with(STOP)} --dry-run"
