@@ -174,6 +174,7 @@ rules! {
     "operation.failed" => Refused "fix the reported error and start the operation again";
     "operation.scheduled" | "operation.under-way" => Refused "";
     "restart.pending" => Refused "to restart all members anyway, run `hactl restart --rolling` without --pending";
+    "restart.reverted-source" => Refused "save the rows that only this member has, then run `hactl reinit MEMBER`";
     "restart.running" => Refused "hanode starts it automatically; `hactl explain` shows what prevents that";
     "reinitialise.standby-cluster" => Refused "to restore the newest backup, run `hanode stop` on its node, move its data \
          directory away, and start hanode";

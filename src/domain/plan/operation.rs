@@ -228,6 +228,8 @@ pub enum OperationProblem {
     NothingPending,
     #[error("PostgreSQL on {0} is not running")]
     NotRunning(MemberName),
+    #[error("{0} has replayed WAL that the source has lost, so a start could corrupt its data")]
+    AheadOfSource(MemberName),
     /// The operation is refused because, without this member, commits would wait or could not be
     /// proven durable.
     #[error(
@@ -294,6 +296,7 @@ impl OperationProblem {
             OperationProblem::IsPrimary(_) => rule!("operation.standby-only"),
             OperationProblem::NothingPending => rule!("restart.pending"),
             OperationProblem::NotRunning(_) => rule!("restart.running"),
+            OperationProblem::AheadOfSource(_) => rule!("restart.reverted-source"),
             OperationProblem::NeededForQuorum { .. } => rule!("reinitialise.write-quorum"),
             OperationProblem::PrimaryHealthy(_) => rule!("failover.primary-gone"),
             OperationProblem::PrimaryMayRun(_) => rule!("failsafe.peer-sealed"),

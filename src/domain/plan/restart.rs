@@ -16,6 +16,7 @@ use super::standby_need::other_synchronous;
 use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, StandbyNeed, fresh_report};
 use crate::member::desired::upstream;
 use crate::member::readiness::has_replaced_binaries;
+use crate::member::source::is_reverted_source_alarm;
 use crate::state::alarm::AlarmCode;
 use crate::state::command::Change;
 use crate::state::observation::Observations;
@@ -185,6 +186,19 @@ fn has_pending_restart(observed: &Observations, member: &MemberName, now: BootTi
     (helps && waits) || has_replaced_binaries(&observed.report)
 }
 
+/// Checks whether the member follows a source that has lost WAL which the member has replayed. Its
+/// agent then neither stops nor starts it. Only the alarm shows this while PostgreSQL is down.
+fn is_ahead_of_source(
+    state: &ClusterState,
+    observed: &Observations,
+    member: &MemberName,
+    now: BootTime,
+) -> bool {
+    state.followed_source().is_some()
+        && fresh_report(observed, member, now)
+            .is_some_and(|o| o.report.alarms.iter().any(is_reverted_source_alarm))
+}
+
 /// Checks whether all running members have reported on the current spec revision. Only then is it
 /// known which have a pending restart.
 pub fn settings_are_known(state: &ClusterState, observed: &Observations, now: BootTime) -> bool {
@@ -226,6 +240,9 @@ pub fn check_restart(
         };
     }
     let mut problems = standby_problems(state, observed, member);
+    if problems.is_empty() && is_ahead_of_source(state, observed, member, now) {
+        return Err(vec![OperationProblem::AheadOfSource(member.clone())]);
+    }
     problems.extend(standby_restart_problem(state, observed, member, now));
     let guard = running_guard(observed, member, now);
     match guard {
