@@ -460,6 +460,18 @@ mod tests {
         assert!(is_refused(reverted.path(), 2, fork + 64).await);
     }
 
+    /// Checks whether a primary on timeline 1 refuses to continue the archive.
+    async fn is_foreign(repositories: &Repositories, wal: &Path, flushed: u64) -> bool {
+        let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
+        let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(1));
+        let started =
+            WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed));
+        match started.await {
+            Err(Error::ForeignTimeline(Timeline(1))) => true,
+            other => other.map(|_| false).unwrap(),
+        }
+    }
+
     #[tokio::test]
     async fn archive_ahead_of_the_primary_is_continued_only_if_its_wal_matches() {
         let [repository_dir, discarded, reverted] = [(); 3].map(|()| tempfile::tempdir().unwrap());
@@ -469,16 +481,8 @@ mod tests {
         for flushed in [first, 3 * MIB + 64, archived] {
             upload_until(&repositories, discarded.path(), 1, flushed).await;
         }
-        let is_refused = async |wal: &Path, flushed: u64| {
-            let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
-            let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(1));
-            let started =
-                WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed));
-            match started.await {
-                Err(Error::ForeignTimeline(Timeline(1))) => true,
-                other => other.map(|_| false).unwrap(),
-            }
-        };
+        let is_refused =
+            async |wal: &Path, flushed: u64| is_foreign(&repositories, wal, flushed).await;
         write(reverted.path(), 1, 9, 2 * MIB, first);
         assert!(is_refused(reverted.path(), 3 * MIB).await, "padding after a segment switch");
         for chunk in list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap() {
@@ -492,6 +496,50 @@ mod tests {
         std::fs::remove_file(discarded.path().join(segment_name(3))).unwrap();
         for flushed in [archived, 5 * MIB] {
             assert!(!is_refused(discarded.path(), flushed).await, "a removed segment, {flushed}");
+        }
+    }
+
+    /// A segment switch takes a reverted primary past the archive's end, and leaves zeros there.
+    #[tokio::test]
+    async fn segment_switch_does_not_hide_a_discarded_history() {
+        let (start, snapshot, flushed) = (2 * MIB, 2 * MIB + 64, 3 * MIB + 64);
+        // Offsets in the segment: the discarded switch record, the reverted one, and chunk ends.
+        let cases = [
+            ("the archive ends in the primary's padding", 3000, 504, [1000, 2000, 3000]),
+            ("the archived padding begins first", 504, 1504, [1000, 2000, MIB]),
+            ("the switch records are equal", 1000, 1000, [504, 1000, MIB]),
+        ];
+        for (case, discarded_switch, reverted_switch, chunk_ends) in cases {
+            let [repository_dir, discarded, reverted] =
+                [(); 3].map(|()| tempfile::tempdir().unwrap());
+            let repositories = Repositories::directory(repository_dir.path()).unwrap();
+            for (wal, writer, switch) in [
+                (discarded.path(), 2, start + discarded_switch),
+                (reverted.path(), 9, start + reverted_switch),
+            ] {
+                write(wal, 1, 1, start, snapshot);
+                write(wal, 1, writer, snapshot, switch);
+                // A switch record is only a header, which depends on nothing but its location.
+                write(wal, 1, 1, switch, switch + 24);
+                write(wal, 1, writer, 3 * MIB, flushed);
+            }
+            for end in chunk_ends {
+                upload_until(&repositories, discarded.path(), 1, start + end).await;
+            }
+            assert!(is_foreign(&repositories, reverted.path(), flushed).await, "{case}");
+
+            // The primary that wrote the archive continues it, even with an outdated flush LSN.
+            for lsn in [start + chunk_ends[1], flushed] {
+                assert!(!is_foreign(&repositories, discarded.path(), lsn).await, "{case}: {lsn}");
+            }
+            let path = discarded.path().join(segment_name(2));
+            let incomplete = File::options().write(true).open(path).unwrap();
+            for kept in [256, 0] {
+                incomplete.set_len(kept).unwrap();
+                incomplete.set_len(MIB).unwrap();
+                let is_refused = is_foreign(&repositories, discarded.path(), flushed).await;
+                assert!(!is_refused, "{case}: an incomplete segment of {kept} bytes");
+            }
         }
     }
 
