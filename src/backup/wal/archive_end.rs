@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_postgres::wal::layout::{FIRST_HEADER_BYTES, RECORD_HEADER_BYTES};
 use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
@@ -17,6 +18,8 @@ use crate::{Cipher, Error, ObjectInfo, Repositories};
 
 /// Maximum amount of WAL whose uploads can have failed together.
 const IN_FLIGHT_BYTES: u64 = TRANSFERS_MAX as u64 * SLICE_BYTES;
+/// Size of a page header and a segment switch record, which can be equal in two histories.
+const INCONCLUSIVE_BYTES_MAX: u64 = FIRST_HEADER_BYTES + RECORD_HEADER_BYTES as u64;
 
 /// A chunk in a listing of the repositories.
 #[derive(Debug)]
@@ -108,11 +111,14 @@ pub(super) enum WalComparison {
     Equal,
     Different,
     NotArchived,
-    /// The chunk is damaged, the member cannot read that WAL, or one of them has only zeros.
+    /// A chunk is damaged, the member cannot read that WAL, or its segment has only zeros.
     Unknown,
 }
 
 /// Compares the archived and the local WAL of `timeline` just before `end`, within one segment.
+///
+/// Zeros prove nothing: they follow a segment switch, and a restored or preallocated segment can be
+/// incomplete. The comparison therefore goes back to the last WAL that both sides have written.
 pub(super) async fn compare_wal_before(
     (repositories, cipher): (&Repositories, &Cipher),
     source: &WalSource,
@@ -120,29 +126,45 @@ pub(super) async fn compare_wal_before(
 ) -> Result<WalComparison, Error> {
     let last = Lsn(end.0.saturating_sub(1));
     let listed = ListedChunk::list(repositories, &folder(timeline, last)).await?;
-    let chunks = listed.into_iter().map(|listed| listed.chunk);
-    let Some(chunk) = chunks.filter(|chunk| chunk.from < end && end <= chunk.to).min() else {
+    let chunks: Vec<WalChunk> = listed.into_iter().map(|listed| listed.chunk).collect();
+    if chunk_before(&chunks, end).is_none() {
         return Ok(WalComparison::NotArchived);
-    };
-    let from = chunk.from.max(align_down(last, source.segment_bytes));
-    let local = source.read_as_user(move |source| read_chunk_content(source, timeline, from, end));
-    let Ok(Some(local)) = local.await? else { return Ok(WalComparison::Unknown) };
-    let archived = match Box::pin(read_chunk(repositories, cipher, &chunk)).await {
-        Ok(Some((_, archived))) => archived,
-        Ok(None) | Err(Error::Damaged { .. }) => return Ok(WalComparison::Unknown),
-        Err(error) => return Err(error),
-    };
-    let offset = usize::try_from(from.0 - chunk.from.0).unwrap_or_default();
-    // Zeros prove nothing: a restored or preallocated segment can be incomplete.
-    let pairs = archived[offset..].iter().zip(&local[TIME_BYTES..]);
-    let mut written = pairs.filter(|&(&theirs, &own)| theirs != 0 && own != 0).peekable();
-    if written.peek().is_none() {
-        return Ok(WalComparison::Unknown);
     }
-    match written.all(|(theirs, own)| theirs == own) {
-        true => Ok(WalComparison::Equal),
-        false => Ok(WalComparison::Different),
+    let segment_start = align_down(last, source.segment_bytes);
+    let (mut next_end, mut equal_bytes) = (end, 0_u64);
+    while next_end > segment_start && equal_bytes <= INCONCLUSIVE_BYTES_MAX {
+        let Some(chunk) = chunk_before(&chunks, next_end) else { break };
+        let (from, to) = (chunk.from.max(segment_start), next_end);
+        next_end = from;
+        let local =
+            source.read_as_user(move |source| read_chunk_content(source, timeline, from, to));
+        // WAL that cannot be read ends the search: what precedes it may predate a revert.
+        let Ok(Some(local)) = local.await? else { break };
+        if local[TIME_BYTES..].iter().all(|&byte| byte == 0) {
+            continue;
+        }
+        let archived = match Box::pin(read_chunk(repositories, cipher, chunk)).await {
+            Ok(Some((_, archived))) => archived,
+            Ok(None) | Err(Error::Damaged { .. }) => break,
+            Err(error) => return Err(error),
+        };
+        let offset = usize::try_from(from.0 - chunk.from.0).unwrap_or_default();
+        for (&theirs, &own) in archived[offset..].iter().zip(&local[TIME_BYTES..]) {
+            if theirs == 0 || own == 0 {
+                continue;
+            }
+            if theirs != own {
+                return Ok(WalComparison::Different);
+            }
+            equal_bytes += 1;
+        }
     }
+    Ok(if equal_bytes == 0 { WalComparison::Unknown } else { WalComparison::Equal })
+}
+
+/// Returns the chunk that has the most WAL just before `end`.
+fn chunk_before(chunks: &[WalChunk], end: Lsn) -> Option<&WalChunk> {
+    chunks.iter().filter(|chunk| chunk.from < end && end <= chunk.to).min()
 }
 
 /// Returns the end of the chunks of one folder, and the contiguous ones in the last slice.
