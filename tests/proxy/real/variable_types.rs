@@ -372,3 +372,17 @@ async fn an_old_password_is_reported_if_all_backends_have_other_types() {
     assert_eq!(value_or_sqlstate(&b, NET).await, "28P01");
     assert_eq!(value_or_sqlstate(&a, BACKEND_OF_NET).await, pid);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backend_with_the_types_of_a_disconnected_client_is_replaced() {
+    let pooled = PoolFixture::start_on(Postgres::primary(), "", |settings| {
+        (settings.pool_size, settings.pool.min_pool_size) = (2, 2);
+    })
+    .await;
+    pooled.administer(&format!("{SCHEMA}; {DEFAULT_A}")).await;
+    let (_stays, leaves) = (connect_app(pooled.port).await, connect_app(pooled.port).await);
+    let pid = value_or_sqlstate(&leaves, BACKEND_OF_NET).await;
+    drop(leaves);
+    pooled.until_backends(0, &format!("pid = {pid}")).await;
+    pooled.until_backends(2, "true").await;
+}
