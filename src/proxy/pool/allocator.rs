@@ -583,6 +583,12 @@ impl Pools {
                         .free
                         .extract_if(.., |server| is_deserted || self.has_expired(server, true));
                     expired.for_each(|server| deferred.close(server));
+                    for server in
+                        state.free.extract_if(.., |server| server.backend.types.are_abandoned())
+                    {
+                        state.pool.group.discards.count(DiscardReason::SearchPath);
+                        deferred.close(server);
+                    }
                 }
                 registry.forget_unused();
             });

@@ -6,6 +6,8 @@
 //! a function serves only that client, and only transactions that begin with the same path. If the
 //! path is not certain, the backend is closed when the client releases it.
 
+use std::sync::{Arc, Weak};
+
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
 use quorate_pgwire::sql::{lexers, split_cstring, truncate_name};
@@ -72,6 +74,8 @@ impl TypeOrigin {
 #[derive(Debug, Default)]
 pub(super) struct CachedTypes {
     origin: Option<TypeOrigin>,
+    /// The [`PooledClient::presence`] of that client.
+    owner: Weak<()>,
     /// Whether the database had no such function at the backend's latest inspection.
     are_impossible: bool,
 }
@@ -81,6 +85,11 @@ impl CachedTypes {
         self.origin.as_ref().zip(required).is_none_or(|(own, required)| {
             own.client == required.client && (required.path.is_none() || own.path == required.path)
         })
+    }
+
+    /// Whether the only client that could use the backend has disconnected.
+    pub(super) fn are_abandoned(&self) -> bool {
+        self.origin.is_some() && self.owner.strong_count() == 0
     }
 
     /// Whether the client's next request may change the path. Without an inspection before it, the
@@ -117,7 +126,7 @@ pub(super) fn record(
         || stored.had_recently(&Effect::ChangesSearchPath, &names.mentions)
         || origin.path.as_ref() != Some(earlier_path)
         || types.origin.as_ref().is_some_and(|earlier| *earlier != origin);
-    types.origin = Some(origin);
+    (types.origin, types.owner) = (Some(origin), Arc::downgrade(&client.presence));
     server.taint = server.taint.or(is_mixed.then_some(DiscardReason::SearchPath));
 }
 

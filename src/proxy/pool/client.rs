@@ -72,6 +72,8 @@ pub(super) enum ResumeTransaction {
 
 pub(super) struct PooledClient {
     pub(super) id: u64,
+    /// Shows a backend that is reserved for this client whether it is still connected.
+    pub(super) presence: Arc<()>,
     /// The client connection. Its buffer holds input that has not been sent to a server.
     pub(super) wire: MessageStream,
     /// Number of bytes still to be received and discarded from a client message that the proxy
@@ -121,6 +123,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
     let own_watermark = || (sharing.standby_routing != StandbyRouting::Nothing).then(Arc::default);
     let mut client = PooledClient {
         id: sharing.pools.next_id(),
+        presence: Arc::new(()),
         wire,
         to_skip: 0,
         to_client: WriteBuffer::default(),
