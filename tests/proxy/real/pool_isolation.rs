@@ -3,7 +3,7 @@
 use quorate_pgwire::protocol::{frontend, target};
 
 use super::*;
-use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
+use crate::pool_fixture::{PoolFixture, primary_with_library, value_or_sqlstate};
 
 const HIDDEN: &str = "CREATE TABLE run (); CREATE SEQUENCE s; \
     CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
@@ -423,6 +423,18 @@ async fn a_new_time_zone_discards_the_plans_of_earlier_clients() {
     client.batch_execute("BEGIN; SET TIME ZONE 13; COMMIT").await.expect("set the time zone");
     assert_eq!(value_or_sqlstate(&client, "SELECT planned_offset()").await, "13");
     assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, prepared);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_zone_under_a_computed_name_stays_out_of_cached_plans() {
+    let call = "SELECT set_config('time' || 'zone', '13', true); SELECT planned_offset()";
+    for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
+        let pooled = PoolFixture::start_on(primary, PLANNED_OFFSET, |_| {}).await;
+        let own = query_value(&pooled.admin, "SELECT planned_offset()::text").await;
+        let _eastern = pooled.client(call).await;
+        let other = connect_app(pooled.port).await;
+        assert_eq!(value_or_sqlstate(&other, "SELECT planned_offset()").await, own);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
