@@ -10,6 +10,8 @@ use super::setting_names::{AFFECT_PARSING, AFFECT_PARSING_REPORTED, custom_name}
 
 /// Stands for every setting, as in `RESET ALL`.
 pub(crate) const ALL: &str = "all";
+/// Stands for a custom setting whose name is computed, such as `'app.' || key`.
+const SOME_CUSTOM: &[u8] = b".";
 /// Levels of quoting that are searched: a function body, its dynamic SQL, and that of a block in it.
 const DEPTH_MAX: u8 = 4;
 /// Maximum number of tokens in which the end of a call or an `EXECUTE` is looked for.
@@ -141,6 +143,7 @@ impl SettingUse {
 
     /// Records a change of a setting; `None` if its name is computed.
     pub(super) fn change(&mut self, name: Option<&[u8]>, is_local: bool) -> Option<String> {
+        let is_custom = name.is_some_and(|name| name.contains(&b'.'));
         let name = name.and_then(|name| match name.contains(&b'.') {
             true => custom_name(name).inspect(|name| _ = self.custom.insert(name.clone())),
             false if name.contains(&b'\\') || name.contains(&b'%') => None,
@@ -148,6 +151,7 @@ impl SettingUse {
         });
         self.computes_name |= name.is_none() && !is_local;
         self.computes_local_name |= name.is_none() && is_local;
+        self.changes_parsing |= name.is_none() && !is_custom;
         // `SET XML OPTION` sets `xmloption`. A second change may undo the first.
         self.changes_parsing |= name.as_deref().is_some_and(|name| {
             name == "xml"
@@ -240,7 +244,10 @@ impl SettingUse {
         if name.is_empty() && depth == 0 {
             return;
         }
-        let name = self.change(Some(&name[..]).filter(|_| !is_cut && !name.is_empty()), is_local);
+        let name = match is_cut || name.is_empty() {
+            true => self.change(name.contains(&b'.').then_some(SOME_CUSTOM), is_local),
+            false => self.change(Some(&name[..]), is_local),
+        };
         if is_reset && depth > 0 {
             self.reset(name);
         }
@@ -268,7 +275,7 @@ impl SettingUse {
                 }
                 None
             }
-            _ => self.change(None, is_local),
+            other => self.change(has_custom_prefix(other).then_some(SOME_CUSTOM), is_local),
         };
         let is_digit = |token: &Token<'_>| token.text[0].is_ascii_digit();
         match argument(1) {
@@ -310,6 +317,13 @@ impl SettingUse {
         self.assembles_sql |= expression.any(|token| token.is("|"))
             || code.windows(2).any(|pair| pair[0] == b'%' && pair[1] != b'L');
     }
+}
+
+/// Checks whether the first string in an expression begins the name of a custom setting.
+fn has_custom_prefix(expression: &[Token<'_>]) -> bool {
+    expression.iter().find_map(|token| token.string()).is_some_and(|prefix| {
+        prefix.first().is_some_and(u8::is_ascii_alphabetic) && prefix.contains(&b'.')
+    })
 }
 
 /// Checks whether the words after `UPDATE` name the view whose rule calls `set_config`.
@@ -429,6 +443,20 @@ mod tests {
             "GRANT EXECUTE ON FUNCTION f TO app",
         ] {
             assert!(!is_unknown(body), "{body}");
+        }
+    }
+
+    #[test]
+    fn a_computed_name_may_change_parsing_unless_it_is_custom() {
+        for (code, expected) in [
+            ("PERFORM set_config(k, v, true)", true),
+            ("EXECUTE format('SET LOCAL %I = 1', k)", true),
+            ("PERFORM set_config('app.' || k, v, true)", false),
+            ("EXECUTE format('SET LOCAL app.%I = 1', k)", false),
+        ] {
+            let found = SettingUse::of_function(format!("BEGIN {code}; END").as_bytes());
+            assert!(found.computes_local_name, "{code}");
+            assert_eq!(found.changes_parsing, expected, "{code}");
         }
     }
 
