@@ -438,6 +438,25 @@ async fn a_time_zone_under_a_computed_name_stays_out_of_cached_plans() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_keeps_its_backend_gets_no_plans_of_another_time_zone() {
+    let schema = format!("{PLANNED_OFFSET}; CREATE TABLE t (id serial)");
+    for (setup, change) in [
+        ("SELECT pg_advisory_lock(1)", "SET TIME ZONE 13"),
+        ("SELECT 1", "SET TIME ZONE 13; INSERT INTO t DEFAULT VALUES"),
+    ] {
+        let pooled = PoolFixture::start(&schema, |_| {}).await;
+        let _earlier = pooled.client("SELECT planned_offset()").await;
+        let client =
+            pooled.client("PREPARE p AS SELECT extract(epoch FROM timestamptz '1970-01-01')").await;
+        let prepared = value_or_sqlstate(&client, "EXECUTE p").await;
+        client.batch_execute(setup).await.expect(setup);
+        client.batch_execute(change).await.expect(change);
+        assert_eq!(value_or_sqlstate(&client, "SELECT planned_offset()").await, "13", "{change}");
+        assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, prepared, "{change}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_statement_is_noticed_with_few_float_digits() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let client = pooled.client("SET extra_float_digits = -15").await;
