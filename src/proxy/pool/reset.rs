@@ -100,6 +100,18 @@ pub(super) fn handoff(
     Handoff { batch, restores_settings: !keeps_settings }
 }
 
+/// The messages that discard the cached plans of a backend that stays with its client.
+pub(super) fn discard_plans(session: &SessionState, backend: &mut BackendState) -> InternalBatch {
+    let mut batch = InternalBatch::default();
+    // As at a handoff, the client's statements are prepared again under their original settings.
+    backend.library.shared.clear();
+    close_statements(&mut batch, session, backend, false);
+    batch.begin(&mut backend.internal);
+    batch.execute(&mut backend.internal, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
+    batch.commit(&mut backend.internal);
+    batch
+}
+
 /// Closes the prepared statements that the client cannot use.
 fn close_statements(
     batch: &mut InternalBatch,

@@ -464,18 +464,57 @@ impl Attachment<'_> {
         self.update_mobility().await?;
         self.exchange.observed.insert = observed.insert;
         if self.needs_new_plans() {
-            return self.release().await;
+            if self.may_leave_for_new_plans() {
+                return self.release().await;
+            }
+            Box::pin(self.discard_plans()).await?;
         }
         self.linger_or_offer();
         Ok(())
     }
 
-    /// Whether a handoff should discard the plans that earlier clients made under other settings.
+    /// Whether the plans that earlier clients made under other settings should be discarded now.
     pub(super) fn needs_new_plans(&self) -> bool {
+        let backend = &self.server.backend;
+        backend.has_mixed_plans && backend.has_inherited_plans && self.can_prepare_again()
+    }
+
+    /// Whether the session's prepared statements would be the same if they were prepared again.
+    fn can_prepare_again(&self) -> bool {
+        let session = &self.client.session;
+        match session.mobility {
+            Mobility::Free => true,
+            // A cursor is reported instead of a statement whose text is unknown.
+            Mobility::Pinned(
+                PinReason::PreparedStatement | PinReason::UnknownState | PinReason::Cursor,
+                _,
+            ) => false,
+            Mobility::Sticky(_) | Mobility::Pinned(..) => {
+                session.trace.pin_reason.is_none() && !session.statements.depend_on_parse_time()
+            }
+        }
+    }
+
+    /// Discards the cached plans between two transactions, without a handoff.
+    async fn discard_plans(&mut self) -> Result<(), AttachmentEnd> {
+        let (session, backend) = (&self.client.session, &mut self.server.backend);
+        let batch = reset::discard_plans(session, backend);
+        backend.activity = session.trace.last_statement.messages();
+        self.exchange.forget_unnamed();
+        let result = self.run_internal(batch).await;
+        self.server.backend.activity.clear();
+        match result {
+            Ok(()) => self.server.backend.has_inherited_plans = false,
+            // The next transaction must not run with these plans.
+            Err(error) => return Err(self.on_internal_error(error).await),
+        }
+        Ok(())
+    }
+
+    /// Whether a handoff can discard the plans, which saves a round trip.
+    fn may_leave_for_new_plans(&self) -> bool {
         let (backend, session) = (&self.server.backend, &self.client.session);
-        backend.has_mixed_plans
-            && backend.has_inherited_plans
-            && session.mobility == Mobility::Free
+        session.mobility == Mobility::Free
             // A call of `lastval` may follow.
             && !self.exchange.observed.insert
             && !(backend.library.is_active() && backend.library.may_have(flag::USED_SEQUENCE))
