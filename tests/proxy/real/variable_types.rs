@@ -356,6 +356,24 @@ async fn types_follow_a_temporary_table_with_a_name_of_several_schemas() {
     assert_same_as_direct(DEFAULT_A, [&[NET], &hides]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_a_temporary_table_with_a_name_of_one_schema() {
+    let hides = ["CREATE TEMP TABLE orders AS SELECT 19 AS tax, 100 AS price", NET];
+    assert_same_as_direct(&format!("DROP SCHEMA b CASCADE; {DEFAULT_A}"), [&[NET], &hides]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_column_type_of_a_dropped_temporary_table_reaches_no_other_client() {
+    let setup = format!(
+        "DROP SCHEMA b CASCADE; {DEFAULT_A}; SET search_path = a; \
+         CREATE FUNCTION public.price() RETURNS text LANGUAGE plpgsql AS \
+           'DECLARE p orders.price%TYPE := 100; BEGIN RETURN p; END'"
+    );
+    let price = "SELECT public.price()";
+    let hides = ["CREATE TEMP TABLE orders (price numeric(4, 1))", price, "DROP TABLE orders", NET];
+    assert_same_as_direct(&setup, [&hides, &[price]]).await;
+}
+
 /// The client can neither log in nor use the open connection, so waiting for the pool would not help.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_password_is_reported_if_all_backends_have_other_types() {
