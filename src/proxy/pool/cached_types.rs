@@ -5,6 +5,9 @@
 //! temporary table, when it can no longer leave the backend. So a backend that may have called such
 //! a function serves only that client, and only transactions that begin with the same path. If the
 //! path is not certain, the backend is closed when the client releases it.
+//!
+//! A temporary table can hide any type. Its session gets an unused backend if that is known in time,
+//! and no other client gets that backend.
 
 use std::sync::{Arc, Weak};
 
@@ -78,6 +81,8 @@ pub(super) struct CachedTypes {
     owner: Weak<()>,
     /// Whether the database had no such function at the backend's latest inspection.
     are_impossible: bool,
+    /// Whether the backend has served another client before its current one.
+    pub(super) are_inherited: bool,
 }
 
 impl CachedTypes {
@@ -116,6 +121,8 @@ pub(super) fn record(
     let Some(scan) = server.catalog.latest() else { return };
     let (stored, names) = (&scan.settings, &client.session.trace.names);
     server.backend.types.are_impossible = stored.count_keys(&Effect::CachesTypes) == 0;
+    let has_hidden = stored.had_recently(&Effect::HidesType, &names.mentions);
+    server.taint = server.taint.or(has_hidden.then_some(DiscardReason::SearchPath));
     let has_called = stored.had_recently(&Effect::CachesTypes, &names.mentions);
     // `CREATE FUNCTION` compiles the function too.
     if server.backend.types.are_impossible || !(has_called || ran_ddl) {
@@ -149,6 +156,20 @@ impl PooledClient {
     pub(super) fn accepts_types(&self, types: &CachedTypes) -> bool {
         types.origin.as_ref().is_none_or(|origin| *origin == TypeOrigin::of(self))
             || types.suit(self.required_types().as_ref())
+    }
+
+    /// Checks whether the client's next transaction begins with a temporary table that may hide a
+    /// type. Before the pool's first scan, any may.
+    pub(super) fn may_hide_type(&self) -> bool {
+        let input = &self.wire.unread;
+        if !contains(&input[..input.len().min(PREFIX_MAX)], "temp") {
+            return false;
+        }
+        let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
+        first_batch_texts(input, &self.session).0.into_iter().any(|text| match &stored {
+            Some(stored) => reaches(text, stored, &[Effect::HidesType]),
+            None => contains(text, "temp") && contains(text, "create"),
+        })
     }
 
     /// Searches the first `length` bytes of the input for a command that changes the path.

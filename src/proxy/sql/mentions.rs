@@ -13,6 +13,10 @@ const KEYS_MAX: usize = 8192;
 /// Levels of quoting that are searched.
 const DEPTH_MAX: u8 = 3;
 pub(super) const WRITES: &[&str] = &["insert", "update", "delete", "merge", "copy", "truncate"];
+/// Words after which `TEMP` is a keyword.
+const BEFORE_TEMP: &[&str] = &["create", "replace", "local", "global", "into"];
+/// Words between `TEMP` and the name of the new relation.
+const BEFORE_NEW_NAME: &[&str] = &["table", "recursive", "view", "if", "not", "exists"];
 /// Functions that take a query or a table as a value.
 const INDIRECT: &[&str] = &[
     "connectby",
@@ -38,8 +42,9 @@ impl Key {
     pub(super) const DBLINK_CONNECT: [Self; 2] =
         [Self::new(b'f', b"dblink_connect"), Self::new(b'f', b"dblink_connect_u")];
 
-    /// The kind is `r` for any use, `w` for a write and `f` for a call. The hash is FNV-1a. It ends
-    /// at the first non-ASCII byte, because the rest depends on the client's encoding.
+    /// The kind is `r` for any use, `w` for a write, `f` for a call and `t` for a temporary object.
+    /// The hash is FNV-1a. It ends at the first non-ASCII byte, because the rest depends on the
+    /// client's encoding.
     pub(crate) const fn new(kind: u8, name: &[u8]) -> Self {
         const PRIME: u32 = 0x0100_0193;
         let (mut hash, mut at) = ((0x811c_9dc5 ^ kind as u32).wrapping_mul(PRIME), 0);
@@ -59,12 +64,21 @@ pub(super) struct KeyReader<'a> {
     has_code: bool,
     /// Whether the next parenthesis belongs to `CREATE FUNCTION`, and not to a call.
     defines: bool,
+    /// Whether the next name may be that of a temporary object.
+    is_temporary: bool,
     previous: Option<Token<'a>>,
 }
 
 impl<'a> KeyReader<'a> {
     pub(super) fn for_statement() -> Self {
-        Self { depth: 0, writes: false, has_code: false, defines: false, previous: None }
+        Self {
+            depth: 0,
+            writes: false,
+            has_code: false,
+            defines: false,
+            is_temporary: false,
+            previous: None,
+        }
     }
 
     pub(super) fn read(&mut self, token: Token<'a>, found: &mut dyn FnMut(Key)) {
@@ -85,8 +99,18 @@ impl<'a> KeyReader<'a> {
         {
             found(key(b'f', &name));
         }
+        if self.is_temporary && !token.is(".") && !token.is_any(BEFORE_NEW_NAME) {
+            self.is_temporary = false;
+            if is_name(&token) {
+                found(key(b't', &token));
+            }
+        }
         if is_name(&token) {
             found(key(b'r', &token));
+            // A column or variable can be named `temp` too.
+            self.is_temporary |= token.is("pg_temp")
+                || token.is_any(&["temp", "temporary"])
+                    && previous.is_some_and(|word| word.is_any(BEFORE_TEMP));
             if self.writes {
                 found(key(b'w', &token));
             }
@@ -122,8 +146,14 @@ pub(crate) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
     let has_code = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
     for lexer in lexers(text) {
         // A fragment of dynamic SQL may belong to a write.
-        let mut reader =
-            KeyReader { depth, writes: depth > 1, has_code, defines: false, previous: None };
+        let mut reader = KeyReader {
+            depth,
+            writes: depth > 1,
+            has_code,
+            defines: false,
+            is_temporary: false,
+            previous: None,
+        };
         lexer.for_each(|token| reader.read(token, found));
     }
 }
@@ -187,5 +217,25 @@ impl Mentions {
     pub(crate) fn captured(&mut self) {
         self.ran_prepared = false;
         self.entries.iter_mut().for_each(|entry| entry.is_recent = false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_name_of_a_temporary_object_counts_as_one() {
+        for (text, expected) in [
+            ("CREATE LOCAL TEMPORARY TABLE IF NOT EXISTS Orders ()", true),
+            ("SELECT 1 INTO TEMP orders", true),
+            ("CREATE TEMP TABLE pg_temp.orders ()", true),
+            ("CREATE TEMP TABLE copy AS TABLE orders", false),
+            ("CREATE TABLE readings (temp orders)", false),
+        ] {
+            let mut keys = Vec::new();
+            for_each_key(text.as_bytes(), 0, &mut |key| keys.push(key));
+            assert_eq!(keys.contains(&Key::new(b't', b"orders")), expected, "{text}");
+        }
     }
 }

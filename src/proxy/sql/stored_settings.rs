@@ -113,6 +113,8 @@ pub(crate) enum Effect {
     /// Keeps a type that depends on the caller's `search_path`, because several schemas have its
     /// name. See [`unqualified_types`].
     CachesTypes,
+    /// Creates a temporary object with a name that the type of a function's variable has.
+    HidesType,
     /// Changes `search_path`, possibly only for a time.
     ChangesSearchPath,
     /// Runs SQL or compiled code that cannot be examined.
@@ -132,6 +134,7 @@ impl Effect {
             Self::Unknown
                 | Self::BindsBackend
                 | Self::ChangesSearchPath
+                | Self::HidesType
                 | Self::Seeds
                 | Self::SetsTrigramLimit
                 | Self::UsesWatchedDomain
@@ -145,6 +148,7 @@ impl Effect {
                 | Self::ChangesParsing
                 | Self::ChangesSearchPath
                 | Self::ComputesLocalName
+                | Self::HidesType
                 | Self::Resets(_)
                 | Self::Seeds
                 | Self::UsesWatchedDomain
@@ -186,9 +190,10 @@ impl StoredSettings {
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
                     stored.add_if(has("setseed"), Effect::Seeds, key);
-                    if kind == b"code" {
-                        let names = unqualified_types(&content);
-                        declared.extend(names.iter().map(|name| (Key::new(b'r', name), key)));
+                    for name in unqualified_types(&content) {
+                        // The temporary schema also precedes the path of a SET clause.
+                        stored.add_if(true, Effect::HidesType, Key::new(b't', &name));
+                        declared.extend((kind == b"code").then(|| (Key::new(b'r', &name), key)));
                     }
                     let found = SettingUse::of_function(&content);
                     functions.push((key, content));

@@ -361,7 +361,9 @@ impl Attachment<'_> {
                 return Err(ForwardEvent::TransactionEnd);
             }
             if self.client.session.mobility == Mobility::Free
-                && (self.client.needs_other_connection() || !self.client.accepts_types(types))
+                && (self.client.needs_other_connection()
+                    || !self.client.accepts_types(types)
+                    || types.are_inherited && self.client.may_hide_type())
             {
                 return Err(ForwardEvent::Release);
             }
