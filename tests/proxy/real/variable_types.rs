@@ -404,3 +404,22 @@ async fn a_backend_with_the_types_of_a_disconnected_client_is_replaced() {
     pooled.until_backends(0, &format!("pid = {pid}")).await;
     pooled.until_backends(2, "true").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_password_keeps_no_backend_whose_types_have_become_ambiguous() {
+    let pooled = start(Postgres::primary()).await;
+    pooled.administer("ALTER TABLE b.orders RENAME TO drafts").await;
+    let a = pooled.client("SET search_path = a").await;
+    assert_eq!(value_or_sqlstate(&a, NET).await, "100");
+    let b = pooled.client("SET search_path = b").await;
+    pooled.administer("ALTER ROLE app PASSWORD 'changed'").await;
+    until("the proxy notices the new password", async || {
+        let sessions = pooled.proxy.inner.stats().cluster_stats().remove(0).sessions;
+        sessions.iter().any(|session| session.unmovable_reason.is_some())
+    })
+    .await;
+    pooled.administer("ALTER TABLE b.drafts RENAME TO orders").await;
+    // The inspection after this statement finds the second type.
+    run(&b, "SET work_mem = '5MB'").await;
+    assert_eq!(value_or_sqlstate(&b, NET).await, "28P01");
+}
