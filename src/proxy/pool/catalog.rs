@@ -241,7 +241,7 @@ pub(super) async fn scan_since(
     since: Instant,
     for_client: &mut Vec<u8>,
 ) -> Result<Arc<CatalogScan>, Error> {
-    let PooledServer { wire, backend, slot, epoch, catalog, keys, .. } = server;
+    let PooledServer { wire, backend, slot, epoch, catalog, .. } = server;
     if let Some(scan) = catalog.verified_since(since) {
         return Ok(scan);
     }
@@ -272,8 +272,9 @@ pub(super) async fn scan_since(
     }
     *catalog.latest.lock_unpoisoned() = Some(VerifiedScan { scan: scan.clone(), verified });
     drop(shared);
-    // Any backend may have called such a function without being marked for it.
-    if has_new_caching && !keys.are_outdated() {
+    // Any backend may have called such a function without being marked for it. So none is kept, even
+    // if the password no longer permits a replacement.
+    if has_new_caching {
         slot.pools.reconnect(&group.cluster, Some(&group.user), Some(&group.database));
     }
     Ok(scan)
