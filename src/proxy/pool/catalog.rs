@@ -241,7 +241,7 @@ pub(super) async fn scan_since(
     since: Instant,
     for_client: &mut Vec<u8>,
 ) -> Result<Arc<CatalogScan>, Error> {
-    let PooledServer { wire, backend, slot, epoch, catalog, .. } = server;
+    let PooledServer { wire, backend, slot, epoch, catalog, keys, .. } = server;
     if let Some(scan) = catalog.verified_since(since) {
         return Ok(scan);
     }
@@ -256,7 +256,12 @@ pub(super) async fn scan_since(
         scans.read_code_version(wire, backend, true, for_client).await?;
     }
     let caching = |scan: &CatalogScan| scan.settings.count_keys(&Effect::CachesTypes);
-    let has_new_caching = previous.as_deref().is_some_and(|old| caching(old) < caching(&scan));
+    // With an outdated password, a replacement terminates the sessions. Routine DDL, such as a new
+    // caller or a partition with a trigger, must not do that.
+    let needs_new_backends = previous.as_deref().is_some_and(|old| {
+        caching(old) < caching(&scan)
+            && (!keys.are_outdated() || scan.settings.has_new_caching_function(&old.settings))
+    });
     if !scan.stateful.is_empty() && previous.is_none_or(|old| old.stateful != scan.stateful) {
         warn!(
             database = ?slot.pool.group.database,
@@ -272,9 +277,8 @@ pub(super) async fn scan_since(
     }
     *catalog.latest.lock_unpoisoned() = Some(VerifiedScan { scan: scan.clone(), verified });
     drop(shared);
-    // Any backend may have called such a function without being marked for it. So none is kept, even
-    // if the password no longer permits a replacement.
-    if has_new_caching {
+    // Any backend may have called such a function without being marked for it.
+    if needs_new_backends {
         slot.pools.reconnect(&group.cluster, Some(&group.user), Some(&group.database));
     }
     Ok(scan)

@@ -166,6 +166,9 @@ pub(crate) struct StoredSettings {
     pub(crate) names: BTreeSet<String>,
     effects: BTreeMap<Effect, Keys>,
     may_reset: BTreeSet<String>,
+    /// The functions that have [`Effect::CachesTypes`] through a declaration of their own, or had it
+    /// in an earlier scan.
+    caching_functions: BTreeSet<Key>,
 }
 
 impl StoredSettings {
@@ -250,6 +253,7 @@ impl StoredSettings {
         edges.dedup();
         // A SET clause ends with its function, so it matters only to the code that this one calls.
         let mut caching = stored.effects.get(&Effect::CachesTypes).cloned().unwrap_or_default();
+        stored.caching_functions.extend(caching.keys().copied());
         add_users(&mut caching, &edges);
         for (used, user) in &edges {
             let calls_caching = with_own_path.contains(user) && caching.contains_key(used);
@@ -309,6 +313,7 @@ impl StoredSettings {
     pub(crate) fn inherit(&mut self, previous: &Self) {
         self.number = ScanNumber(SCANS.fetch_add(1, Ordering::Relaxed) + 1);
         self.add_names(previous.names.clone());
+        self.caching_functions.extend(previous.caching_functions.iter().copied());
         for (effect, keys) in &previous.effects {
             let own = self.effects.entry(effect.clone()).or_default();
             for (key, gone) in keys {
@@ -397,6 +402,11 @@ impl StoredSettings {
     pub(crate) fn count_keys(&self, effect: &Effect) -> usize {
         self.effects.get(effect).map_or(0, Keys::len)
     }
+
+    /// Checks for a function that caches types itself, and whose calls did not count in `previous`.
+    pub(crate) fn has_new_caching_function(&self, previous: &Self) -> bool {
+        self.caching_functions.iter().any(|key| !previous.can_have(&Effect::CachesTypes, *key))
+    }
 }
 
 /// Adds everything that uses one of `keys`, also indirectly. `edges` has sorted pairs of a key and
@@ -468,4 +478,41 @@ fn constant_arguments(list: &str) -> Vec<Option<Vec<u8>>> {
         }
     }
     arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DECLARES_ORDERS: &str = "DECLARE r orders%ROWTYPE; BEGIN END";
+
+    /// Analyzes rows that consist of a kind, a key and the content.
+    async fn analyze(rows: &[[&str; 3]]) -> StoredSettings {
+        let hex = |text: &str| -> Option<Vec<u8>> {
+            Some(text.bytes().flat_map(|byte| format!("{byte:02x}").into_bytes()).collect())
+        };
+        let rows: Vec<Row> = rows
+            .iter()
+            .map(|&[kind, key, content]| {
+                vec![Some(kind.as_bytes().to_vec()), hex(key), hex(content)]
+            })
+            .collect();
+        StoredSettings::analyze(rows, &BTreeSet::new()).await
+    }
+
+    #[tokio::test]
+    async fn a_new_caller_is_no_new_caching_function() {
+        let (shared, net) = (["shared type", "rorders", ""], ["code", "fnet", DECLARES_ORDERS]);
+        let old = analyze(&[shared, net]).await;
+        assert!(old.has_new_caching_function(&analyze(&[net]).await));
+
+        let (caller, partition) = (["code", "fcaller", "SELECT net()"], ["edge", "wpart", "fnet"]);
+        let called = analyze(&[shared, net, caller, partition]).await;
+        assert!(called.count_keys(&Effect::CachesTypes) > old.count_keys(&Effect::CachesTypes));
+        assert!(!called.has_new_caching_function(&old));
+
+        // The number of such functions stays the same.
+        let replaced = analyze(&[shared, ["code", "fgross", DECLARES_ORDERS]]).await;
+        assert!(replaced.has_new_caching_function(&old));
+    }
 }
