@@ -439,20 +439,47 @@ async fn a_time_zone_under_a_computed_name_stays_out_of_cached_plans() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_keeps_its_backend_gets_no_plans_of_another_time_zone() {
+    let pooled = PoolFixture::start(PLANNED_OFFSET, |_| {}).await;
+    let _earlier = pooled.client("SELECT planned_offset()").await;
+    let pinned = pooled.client("SELECT pg_advisory_lock(1)").await;
+    pinned.batch_execute("SET TIME ZONE 13").await.expect("set the time zone");
+    assert_eq!(value_or_sqlstate(&pinned, "SELECT planned_offset()").await, "13");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_has_inserted_gets_no_plans_of_another_time_zone() {
     let schema = format!("{PLANNED_OFFSET}; CREATE TABLE t (id serial)");
-    for (setup, change) in [
-        ("SELECT pg_advisory_lock(1)", "SET TIME ZONE 13"),
-        ("SELECT 1", "SET TIME ZONE 13; INSERT INTO t DEFAULT VALUES"),
-    ] {
-        let pooled = PoolFixture::start(&schema, |_| {}).await;
-        let _earlier = pooled.client("SELECT planned_offset()").await;
-        let client =
-            pooled.client("PREPARE p AS SELECT extract(epoch FROM timestamptz '1970-01-01')").await;
-        let prepared = value_or_sqlstate(&client, "EXECUTE p").await;
-        client.batch_execute(setup).await.expect(setup);
-        client.batch_execute(change).await.expect(change);
-        assert_eq!(value_or_sqlstate(&client, "SELECT planned_offset()").await, "13", "{change}");
-        assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, prepared, "{change}");
+    let pooled = PoolFixture::start(&schema, |_| {}).await;
+    let _earlier = pooled.client("SELECT planned_offset()").await;
+    let client =
+        pooled.client("PREPARE p AS SELECT extract(epoch FROM timestamptz '1970-01-01')").await;
+    let prepared = value_or_sqlstate(&client, "EXECUTE p").await;
+    let change = "SET TIME ZONE 13; INSERT INTO t DEFAULT VALUES";
+    client.batch_execute(change).await.expect(change);
+    assert_eq!(value_or_sqlstate(&client, "SELECT planned_offset()").await, "13");
+    assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, prepared);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pinned_session_keeps_its_statements_after_a_change_of_parsing() {
+    let schema = "CREATE FUNCTION run_p() RETURNS bool LANGUAGE plpgsql \
+        AS $$DECLARE r bool; BEGIN EXECUTE 'EXECUTE p' INTO r; RETURN r; END$$";
+    let (query, change) = ("SELECT (1 = NULL) IS NULL", "SET transform_null_equals = on");
+    for is_from_sql in [true, false] {
+        let pooled = PoolFixture::start(schema, |_| {}).await;
+        let _earlier = pooled.client("SELECT 1").await;
+        let pinned = pooled.client("SELECT pg_advisory_lock(1)").await;
+        if is_from_sql {
+            pinned.batch_execute(&format!("PREPARE p AS {query}")).await.expect(query);
+            pinned.batch_execute(change).await.expect(change);
+            assert_eq!(value_or_sqlstate(&pinned, "SELECT run_p()").await, "t");
+            assert_eq!(value_or_sqlstate(&pinned, "EXECUTE p").await, "t");
+        } else {
+            let statement = pinned.prepare(query).await.expect(query);
+            pinned.batch_execute(change).await.expect(change);
+            let row = pinned.query_one(&statement, &[]).await.expect(query);
+            assert!(row.get::<_, bool>(0));
+        }
     }
 }
 

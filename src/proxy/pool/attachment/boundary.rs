@@ -476,11 +476,13 @@ impl Attachment<'_> {
     /// Whether the plans that earlier clients made under other settings should be discarded now.
     pub(super) fn needs_new_plans(&self) -> bool {
         let backend = &self.server.backend;
-        backend.has_mixed_plans && backend.has_inherited_plans && self.can_prepare_again()
+        backend.has_mixed_plans && backend.has_inherited_plans && self.may_close_statements()
     }
 
-    /// Whether the session's prepared statements would be the same if they were prepared again.
-    fn can_prepare_again(&self) -> bool {
+    /// Whether the session can lose the statements on its backend. One that cannot move relies on
+    /// them: a function may execute them, and settings such as `transform_null_equals` would change
+    /// their meaning at the next Parse.
+    fn may_close_statements(&self) -> bool {
         let session = &self.client.session;
         match session.mobility {
             Mobility::Free => true,
@@ -490,7 +492,7 @@ impl Attachment<'_> {
                 _,
             ) => false,
             Mobility::Sticky(_) | Mobility::Pinned(..) => {
-                session.trace.pin_reason.is_none() && !session.statements.depend_on_parse_time()
+                session.trace.pin_reason.is_none() && session.statements.names().next().is_none()
             }
         }
     }
