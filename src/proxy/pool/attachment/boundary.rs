@@ -498,17 +498,25 @@ impl Attachment<'_> {
     }
 
     /// Discards the cached plans between two transactions, without a handoff.
+    ///
+    /// A cancel request or the client's `statement_timeout` can interrupt that. If the retry fails
+    /// too, the next attempt follows the client's next transaction.
     async fn discard_plans(&mut self) -> Result<(), AttachmentEnd> {
-        let (session, backend) = (&self.client.session, &mut self.server.backend);
-        let batch = reset::discard_plans(session, backend);
-        backend.activity = session.trace.last_statement.messages();
-        self.exchange.forget_unnamed();
-        let result = self.run_internal(batch).await;
-        self.server.backend.activity.clear();
-        match result {
-            Ok(()) => self.server.backend.has_inherited_plans = false,
-            // The next transaction must not run with these plans.
-            Err(error) => return Err(self.on_internal_error(error).await),
+        for _ in 0..2 {
+            let (session, backend) = (&self.client.session, &mut self.server.backend);
+            let batch = reset::discard_plans(session, backend);
+            backend.activity = session.trace.last_statement.messages();
+            self.exchange.forget_unnamed();
+            let result = self.run_internal(batch).await;
+            self.server.backend.activity.clear();
+            match result {
+                Ok(()) => {
+                    self.server.backend.has_inherited_plans = false;
+                    break;
+                }
+                Err(Error::Statement(_)) => {}
+                Err(error) => return Err(self.on_internal_error(error).await),
+            }
         }
         Ok(())
     }
