@@ -99,7 +99,11 @@ impl<'a> KeyReader<'a> {
         {
             found(key(b'f', &name));
         }
-        if self.is_temporary && !token.is(".") && !token.is_any(BEFORE_NEW_NAME) {
+        // In `INSERT INTO temp.orders`, the word is an ordinary schema.
+        if self.is_temporary
+            && !(token.is(".") && previous.is_some_and(|schema| schema.is("pg_temp"))
+                || token.is_any(BEFORE_NEW_NAME))
+        {
             self.is_temporary = false;
             if is_name(&token) {
                 found(key(b't', &token));
@@ -232,6 +236,7 @@ mod tests {
             ("CREATE TEMP TABLE pg_temp.orders ()", true),
             ("CREATE TEMP TABLE copy AS TABLE orders", false),
             ("CREATE TABLE readings (temp orders)", false),
+            ("INSERT INTO temp.orders VALUES (1)", false),
         ] {
             let mut keys = Vec::new();
             for_each_key(text.as_bytes(), 0, &mut |key| keys.push(key));
