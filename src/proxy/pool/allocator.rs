@@ -74,8 +74,8 @@ pub(super) struct ConnectionRequest {
     /// Whether the proxy is able to open a new server connection for this client. If not, the
     /// client waits for an existing one.
     pub(super) can_open: bool,
-    /// Whether the client needs a connection that has never been used.
-    pub(super) needs_unused: bool,
+    /// Why the client needs a connection that has never been used, if it does.
+    pub(super) needs_unused: Option<DiscardReason>,
     /// The custom settings that the backend may have from earlier clients; `None` for any.
     pub(super) placeholders: Option<Arc<BTreeSet<String>>>,
     /// The types that the backend's functions may have cached; `None` for any.
@@ -88,11 +88,11 @@ impl ConnectionRequest {
     fn mismatch(&self, server: &PooledServer) -> Option<DiscardReason> {
         let reason = match (server.class == self.class, self.needs_unused) {
             (false, _) => DiscardReason::StartupParameters,
-            (true, true) => DiscardReason::UnknownState,
-            (true, false) if !server.backend.types.suit(self.types.as_ref()) => {
+            (true, Some(reason)) => reason,
+            (true, None) if !server.backend.types.suit(self.types.as_ref()) => {
                 DiscardReason::SearchPath
             }
-            (true, false) => DiscardReason::CustomSetting,
+            (true, None) => DiscardReason::CustomSetting,
         };
         (server.epoch == self.epoch).then_some(reason)
     }
@@ -100,7 +100,7 @@ impl ConnectionRequest {
     fn accepts(&self, server: &PooledServer) -> bool {
         server.class == self.class
             && server.epoch == self.epoch
-            && !(self.needs_unused && server.last_client.is_some())
+            && !(self.needs_unused.is_some() && server.last_client.is_some())
             && server.backend.types.suit(self.types.as_ref())
             && self
                 .placeholders

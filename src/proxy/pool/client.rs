@@ -327,7 +327,7 @@ impl PooledClient {
         self.connector.is_listener = !self.session.channels.is_empty();
         self.connector.placeholders = self.session.placeholders.clone();
         self.connector.types = self.required_types();
-        self.connector.needs_unused |= self.may_hide_type();
+        self.connector.hides_type = self.may_hide_type();
         let obtained = match self.acquire_standby(port).await {
             Some((server, load_guard)) => {
                 self.last_standby = Some(server.slot.pool.address.clone());

@@ -18,6 +18,7 @@ use super::server::{
 };
 use crate::auth::credentials::Credentials;
 use crate::auth::login::{DATABASE_OID_MAJOR, LoginFailure};
+use crate::reasons::DiscardReason;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::{ProxyPort, no_server_error};
 
@@ -66,6 +67,8 @@ pub(super) struct PoolConnector {
     /// Set when the session state could not be restored on a connection that another client had
     /// used.
     pub(super) needs_unused: bool,
+    /// Whether the client's next transaction creates a temporary table that may hide a cached type.
+    pub(super) hides_type: bool,
     /// Whether the client has `LISTEN` channels, and so reaches a new primary before the others.
     pub(super) is_listener: bool,
     /// The custom settings that exist in the client's session.
@@ -89,6 +92,7 @@ impl PoolConnector {
             keys,
             used: Vec::new(),
             needs_unused: false,
+            hides_type: false,
             is_listener: false,
             placeholders: Arc::default(),
             types: None,
@@ -121,12 +125,16 @@ impl PoolConnector {
         previous: Option<LastUse>,
         can_open: bool,
     ) -> ConnectionRequest {
+        let needs_unused = match self.hides_type {
+            true => Some(DiscardReason::SearchPath),
+            false => self.needs_unused.then_some(DiscardReason::UnknownState),
+        };
         ConnectionRequest {
             class: self.class.clone(),
             epoch,
             previous,
             can_open,
-            needs_unused: self.needs_unused && can_open,
+            needs_unused: needs_unused.filter(|_| can_open),
             placeholders: Some(self.placeholders.clone()),
             types: self.types.clone(),
         }

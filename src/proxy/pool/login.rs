@@ -431,7 +431,7 @@ async fn wait_for_local_standby(
         epoch: Some(epoch),
         previous: None,
         can_open: false,
-        needs_unused: false,
+        needs_unused: None,
         placeholders: None,
         types: None,
     };

@@ -33,7 +33,7 @@ fn request(start: &StartupMessage) -> ConnectionRequest {
         epoch: None,
         previous: None,
         can_open: true,
-        needs_unused: false,
+        needs_unused: None,
         placeholders: None,
         types: None,
     }
