@@ -242,7 +242,7 @@ impl StoredSettings {
         for (name, function) in declared {
             stored.add_if(shared_types.contains(&name), Effect::CachesTypes, function);
         }
-        if stored.effects.is_empty() {
+        if !stored.has_effect_to_propagate(&functions).await {
             return stored;
         }
         for (function, body) in functions {
@@ -264,6 +264,27 @@ impl StoredSettings {
             add_users(keys, &edges);
         }
         stored
+    }
+
+    /// Checks whether the users of any key have to be found, which takes lexing every function.
+    /// Each declaration has [`Effect::HidesType`], but only a temporary object of that name uses it.
+    async fn has_effect_to_propagate(&self, functions: &[(Key, Vec<u8>)]) -> bool {
+        if self.effects.is_empty() {
+            return false;
+        }
+        let mut is_found = self.effects.keys().any(|effect| *effect != Effect::HidesType);
+        for (_, body) in functions {
+            if is_found {
+                break;
+            }
+            if contains(body, "temp") {
+                for_each_key(body, 1, &mut |key| {
+                    is_found |= self.can_have(&Effect::HidesType, key)
+                });
+            }
+            consume_budget().await;
+        }
+        is_found
     }
 
     fn add_if(&mut self, holds: bool, effect: Effect, key: Key) {
@@ -514,5 +535,19 @@ mod tests {
         // The number of such functions stays the same.
         let replaced = analyze(&[shared, ["code", "fgross", DECLARES_ORDERS]]).await;
         assert!(replaced.has_new_caching_function(&old));
+    }
+
+    #[tokio::test]
+    async fn a_hidden_type_is_propagated_only_if_a_function_hides_it() {
+        let (net, caller) =
+            (["code", "fnet", DECLARES_ORDERS], ["code", "fcaller", "SELECT make()"]);
+        for (table, expected) in [("orders", true), ("drafts", false)] {
+            let body = format!("BEGIN CREATE TEMP TABLE {table} () ON COMMIT DROP; END");
+            let stored = analyze(&[net, caller, ["code", "fmake", body.as_str()]]).await;
+            assert!(stored.can_have(&Effect::HidesType, Key::new(b't', b"orders")));
+            assert_eq!(stored.can_have(&Effect::HidesType, Key::new(b'f', b"caller")), expected);
+            let functions = [(Key::new(b'f', b"make"), body.into_bytes())];
+            assert_eq!(stored.has_effect_to_propagate(&functions).await, expected, "{table}");
+        }
     }
 }
