@@ -152,14 +152,14 @@ impl SettingUse {
         self.computes_name |= name.is_none() && !is_local;
         self.computes_local_name |= name.is_none() && is_local;
         self.changes_parsing |= name.is_none() && !is_custom;
-        // `SET XML OPTION` sets `xmloption`. A second change may undo the first.
+        // `SET XML OPTION` sets `xmloption`. The empty name stands for any row of `pg_settings`.
+        // A second change may undo the first.
         self.changes_parsing |= name.as_deref().is_some_and(|name| {
-            name == "xml"
+            matches!(name, "xml" | "")
                 || AFFECT_PARSING.contains(&name)
                 || (is_local || self.changed.contains(name))
                     && AFFECT_PARSING_REPORTED.contains(&name)
         });
-        // The empty name stands for any row of `pg_settings`.
         self.changes_path |= matches!(name.as_deref(), Some("search_path" | "schema" | ""));
         self.changed.extend(name.clone().filter(|_| !is_local));
         name
@@ -319,9 +319,22 @@ impl SettingUse {
     }
 }
 
-/// Checks whether the first string in an expression begins the name of a custom setting.
+/// Checks whether the value of an expression certainly begins like the name of a custom setting.
 fn has_custom_prefix(expression: &[Token<'_>]) -> bool {
-    expression.iter().find_map(|token| token.string()).is_some_and(|prefix| {
+    let expression = match expression {
+        [schema, dot, rest @ ..] if schema.is("pg_catalog") && dot.is(".") => rest,
+        _ => expression,
+    };
+    let prefix = match expression {
+        [first, bar, second_bar, ..] if bar.is("|") && second_bar.is("|") => first.string(),
+        [function, open, first, comma, ..]
+            if function.is_any(&["format", "concat"]) && open.is("(") && comma.is(",") =>
+        {
+            first.string()
+        }
+        _ => None,
+    };
+    prefix.is_some_and(|prefix| {
         prefix.first().is_some_and(u8::is_ascii_alphabetic) && prefix.contains(&b'.')
     })
 }
@@ -451,12 +464,26 @@ mod tests {
         for (code, expected) in [
             ("PERFORM set_config(k, v, true)", true),
             ("EXECUTE format('SET LOCAL %I = 1', k)", true),
+            ("PERFORM set_config(coalesce(k, 'app.x'), v, true)", true),
+            ("PERFORM set_config(replace(k, 'app.', ''), v, true)", true),
             ("PERFORM set_config('app.' || k, v, true)", false),
+            ("PERFORM set_config(concat('app.', k), v, true)", false),
+            ("PERFORM set_config(pg_catalog.format('app.%s', k), v, true)", false),
             ("EXECUTE format('SET LOCAL app.%I = 1', k)", false),
         ] {
             let found = SettingUse::of_function(format!("BEGIN {code}; END").as_bytes());
             assert!(found.computes_local_name, "{code}");
             assert_eq!(found.changes_parsing, expected, "{code}");
+        }
+    }
+
+    #[test]
+    fn a_row_of_pg_settings_may_change_parsing() {
+        for text in [
+            "SELECT set_config(name, '13', true) FROM pg_settings WHERE name = 'TimeZone'",
+            "UPDATE pg_settings SET setting = '13' WHERE name = 'TimeZone'",
+        ] {
+            assert!(SettingUse::of_statement(text.as_bytes()).changes_parsing, "{text}");
         }
     }
 
