@@ -11,17 +11,20 @@ export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
 ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
-# The third tier. Every ignored test names one of these, or test-s3.
-RELEASE_TARGETS := test-slow test-simulated test-majors test-upgrade test-packages model sim mutants differential fuzz chaos ledger marathon storm
+# The third tier, and the whole second. Every ignored test names one of these, or test-s3.
+RELEASE_TARGETS := test-rest test-slow test-simulated test-majors test-upgrade test-packages model sim mutants differential fuzz chaos ledger marathon storm
 
 # `cargo test` succeeds if its filter matches nothing, so a target first checks that its test exists.
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
+# Leaves out the cluster tests that are not in the gate's list.
+gate-filter = not test(/^(cluster|proxy)::/) $(shell sed -n 's/^[a-z].*/or test(=&)/p' .config/gate-tests.txt)
+
 # Without server headers or write access, the pool runs without its library, and the tests of that are skipped.
 try-pool-library = scripts/pool-library.sh install || [ $$? -eq 3 ]
 
-.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist dist-native dist-arm64 deny lint-packaging lint-scripts
+.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test gate test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist dist-native dist-arm64 deny lint-packaging lint-scripts
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -75,7 +78,10 @@ else
 	scripts/nextest.sh --profile quick
 endif
 
-test-all: setup ## the gate: `make test`, then `make test-rest`
+gate: ## what every change must pass: `make test-all`, with one cluster test of each mechanism
+	$(MAKE) test-all GATE=1
+
+test-all: setup ## `make test`, then `make test-rest`
 	scripts/with-test-report.sh $(MAKE) -j1 ONLY= test test-rest
 
 # Tests of servers wait much of the time, so the lints run beside them at idle priority.
@@ -83,7 +89,7 @@ test-rest: setup native ## all other cluster tests, drivers, browser, mutants, M
 	scripts/get-minio.sh >/dev/null
 	cargo nextest run $(ALL) --no-run
 	QUORATE_RESERVED_SLOTS=1 scripts/with-background-make.sh test-background \
-		scripts/nextest.sh --profile quick --ignore-default-filter -E 'not default()'
+		scripts/nextest.sh --profile quick --ignore-default-filter -E 'not default()$(if $(GATE), and ($(gate-filter)))'
 	$(MAKE) test-s3
 
 test-background: verify

@@ -34,7 +34,7 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: ./.github/actions/make
         with:
-          targets: test-all
+          targets: gate
 
   # The parts of `make test-release`, which as a whole can exceed the time limit of a job.
   nightly:
@@ -44,6 +44,7 @@ jobs:
       matrix:
         targets:
           - deny
+          - test-rest
           - test-slow
           - test-majors
           - test-upgrade

@@ -26,8 +26,11 @@ fn tests_named_in_the_runner_configuration_exist() {
     let configuration = read(".config/nextest.toml");
     let names = configuration.split("test(=").skip(1).map(|rest| rest.split(')').next().unwrap());
     let names: Vec<&str> = names.collect();
-    assert!(!names.is_empty());
-    for name in names {
+    let gate = read(".config/gate-tests.txt");
+    let gate: Vec<&str> =
+        gate.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    assert!(!names.is_empty() && !gate.is_empty());
+    for name in names.into_iter().chain(gate) {
         assert!(listed.lines().any(|line| line == format!("{name}: test")), "no test {name}");
     }
 }
@@ -36,7 +39,9 @@ fn tests_named_in_the_runner_configuration_exist() {
 fn every_ignored_test_names_the_target_that_runs_it() {
     let makefile = read("Makefile");
     let release = makefile.lines().find_map(|line| line.strip_prefix("RELEASE_TARGETS := "));
-    let targets: Vec<&str> = release.unwrap().split(' ').chain(["test-s3"]).collect();
+    // The second tier runs ignored tests only through `make test-s3`.
+    let targets = release.unwrap().replace("test-rest", "test-s3");
+    let targets: Vec<&str> = targets.split(' ').collect();
     let mut ignored = 0;
     for file in ["src", "tests"].iter().flat_map(|dir| rust_files(&root().join(dir))) {
         for line in read(&file).lines().filter(|line| line.trim().starts_with("#[ignore")) {
