@@ -24,7 +24,7 @@ gate-filter = not test(/^(cluster|proxy)::/) $(shell sed -n 's/^[a-z].*/or test(
 # Without server headers or write access, the pool runs without its library, and the tests of that are skipped.
 try-pool-library = scripts/pool-library.sh install || [ $$? -eq 3 ]
 
-.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test gate test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist dist-native dist-arm64 deny lint-packaging lint-scripts
+.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test gate test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist dist-native dist-arm64 deny lint-packaging lint-scripts lint-docs
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -92,7 +92,8 @@ test-rest: setup native ## all other cluster tests, drivers, browser, mutants, M
 		scripts/nextest.sh --profile quick --ignore-default-filter -E 'not default()$(if $(GATE), and ($(gate-filter)))'
 	$(MAKE) test-s3
 
-test-background: verify
+# The scripts come first: clippy locks the build directory, which the test runner needs while it starts.
+test-background: lint-scripts lint-packaging lint $(if $(GATE),,lint-docs)
 	cargo test $(ALL) --doc
 
 test-release: setup native ## everything that is too slow for the gate: several hours
@@ -135,9 +136,10 @@ deny: ## check the dependencies' advisories, licenses and sources; OFFLINE=1 use
 lint-scripts: ## lint the shell scripts, Python and JavaScript
 	scripts/lint-scripts.sh
 
-# The scripts come first: clippy locks the build directory, which the test runner needs while it starts.
-verify: lint-scripts lint-packaging lint ## all lints, and the API documentation; never writes to the checkout
+lint-docs: ## check the API documentation
 	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps --lib
+
+verify: lint-scripts lint-packaging lint lint-docs ## all lints, and the API documentation; never writes to the checkout
 
 fix: ## apply rustfmt and clippy's automatic fixes
 	cargo clippy $(ALL) --all-targets --fix --allow-dirty --allow-staged

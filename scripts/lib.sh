@@ -81,7 +81,7 @@ native_dir() {
   local version
   version=$(locked_version librocksdb-sys)
   [ -n "$version" ] || die "librocksdb-sys is not in Cargo.lock"
-  printf '%s/quorate/native/librocksdb-sys-%s\n' "${XDG_CACHE_HOME:-$HOME/.cache}" "$version"
+  printf '%s/quorate/native/librocksdb-sys-%s\n' "${XDG_CACHE_HOME:-$HOME/.cache}" "$version${QUORATE_ROCKSDB_OPTIMIZATION:-}"
 }
 
 # The commit of the latest release.

@@ -36,13 +36,15 @@ done
 cp "$source/build_version.cc" "$work/unit-version.cc"
 
 # The defines and options of the crate's build script for the features in use, except for -Os: the library is a third
-# smaller, and writes are disk-bound anyway.
-options=("${cpu_flags[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
+# smaller, and writes are disk-bound anyway. With -Og, which suffices for tests, the build is a third faster.
+options=("${cpu_flags[@]}" "${QUORATE_ROCKSDB_OPTIMIZATION:--Os}" -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
   -include cstdint -fno-omit-frame-pointer
   -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX
   -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
   -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
   "-I$source/rocksdb/include" "-I$source/rocksdb" "-I$source")
+# xxHash forces inlining that GCC cannot do with -Og.
+[ "${QUORATE_ROCKSDB_OPTIMIZATION:-}" != -Og ] || options+=(-DXXH_NO_INLINE_HINTS=1)
 
 units=("$work"/unit-*.cc)
 print_line "Compiling RocksDB in ${#units[@]} units. This is needed once per machine."
