@@ -78,7 +78,7 @@ else
 	scripts/nextest.sh --profile quick
 endif
 
-gate: ## what every change must pass: `make test-all`, with one cluster test of each mechanism
+gate: ## what every change must pass: `make test-all`, with only the cluster tests in .config/gate-tests.txt
 	$(MAKE) test-all GATE=1
 
 test-all: setup ## `make test`, then `make test-rest`
