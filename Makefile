@@ -10,6 +10,7 @@ export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
 # Cargo compiles shared dependencies again for each selection of packages, so every test target selects all.
 ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
+LINTS := lint-scripts lint-packaging lint
 
 # The third tier, and the whole second. Every ignored test names one of these, or test-s3.
 RELEASE_TARGETS := test-rest test-slow test-simulated test-majors test-upgrade test-packages model sim mutants differential fuzz chaos ledger marathon storm
@@ -93,7 +94,7 @@ test-rest: setup native ## all other cluster tests, drivers, browser, mutants, M
 	$(MAKE) test-s3
 
 # The scripts come first: clippy locks the build directory, which the test runner needs while it starts.
-test-background: lint-scripts lint-packaging lint $(if $(GATE),,lint-docs)
+test-background: $(LINTS) $(if $(GATE),,lint-docs)
 	cargo test $(ALL) --doc
 
 test-release: setup native ## everything that is too slow for the gate: several hours
@@ -139,7 +140,7 @@ lint-scripts: ## lint the shell scripts, Python and JavaScript
 lint-docs: ## check the API documentation
 	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps --lib
 
-verify: lint-scripts lint-packaging lint lint-docs ## all lints, and the API documentation; never writes to the checkout
+verify: $(LINTS) lint-docs ## all lints, and the API documentation; never writes to the checkout
 
 fix: ## apply rustfmt and clippy's automatic fixes
 	cargo clippy $(ALL) --all-targets --fix --allow-dirty --allow-staged

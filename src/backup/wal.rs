@@ -431,14 +431,8 @@ mod tests {
         }
         upload_until(&repositories, discarded.path(), 2, archived).await;
         let is_refused = async |wal: &Path, timeline: u32, flushed: u64| {
-            let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
-            let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(timeline));
-            let started =
-                WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed));
-            match started.await {
-                Err(Error::ForeignTimeline(Timeline(2))) => true,
-                other => other.map(|_| false).unwrap(),
-            }
+            let foreign = foreign_timeline(&repositories, wal, timeline, flushed).await;
+            foreign.inspect(|found| assert_eq!(*found, Timeline(2))).is_some()
         };
         // Before the end of the archive, after it, and after a failover.
         let starts = [(2, fork + 64), (2, archived + 64), (3, 6 * MIB)];
@@ -460,16 +454,25 @@ mod tests {
         assert!(is_refused(reverted.path(), 2, fork + 64).await);
     }
 
-    /// Checks whether a primary on timeline 1 refuses to continue the archive.
-    async fn is_foreign(repositories: &Repositories, wal: &Path, flushed: u64) -> bool {
+    /// Returns the archived timeline for which a primary refuses to continue the archive.
+    async fn foreign_timeline(
+        repositories: &Repositories,
+        wal: &Path,
+        timeline: u32,
+        flushed: u64,
+    ) -> Option<Timeline> {
         let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
-        let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(1));
+        let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(timeline));
         let started =
             WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed));
         match started.await {
-            Err(Error::ForeignTimeline(Timeline(1))) => true,
-            other => other.map(|_| false).unwrap(),
+            Err(Error::ForeignTimeline(found)) => Some(found),
+            other => other.map(|_| None).unwrap(),
         }
+    }
+
+    async fn is_foreign(repositories: &Repositories, wal: &Path, flushed: u64) -> bool {
+        foreign_timeline(repositories, wal, 1, flushed).await.is_some()
     }
 
     #[tokio::test]

@@ -150,14 +150,8 @@ pub(crate) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
     let has_code = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
     for lexer in lexers(text) {
         // A fragment of dynamic SQL may belong to a write.
-        let mut reader = KeyReader {
-            depth,
-            writes: depth > 1,
-            has_code,
-            defines: false,
-            is_temporary: false,
-            previous: None,
-        };
+        let mut reader =
+            KeyReader { depth, writes: depth > 1, has_code, ..KeyReader::for_statement() };
         lexer.for_each(|token| reader.read(token, found));
     }
 }
