@@ -8,7 +8,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-file=quorate_pool_1.so
+file=quorate_pool_2.so
 majors=(13 14 15 16 17 18)
 umask 022
 work=$(mktemp -d)
@@ -61,7 +61,7 @@ compile() {
   # shellcheck disable=SC2086 # CC may have arguments
   (cd "$root/src/proxy/library" && ${CC:-cc} -std=gnu11 -D_GNU_SOURCE -O2 -Wall -Werror=implicit-function-declaration \
     -fno-strict-aliasing -fwrapv -fstack-protector-strong -fPIC -shared -s -Wl,-z,relro,-z,now \
-    -isystem "$headers" -idirafter "$work" -o "$work/$file" quorate_pool.c catalog_stamp.c)
+    -isystem "$headers" -idirafter "$work" -o "$work/$file" ./*.c)
 }
 
 # Replaces the library by a rename, because backends may have mapped it: copy_to DIR

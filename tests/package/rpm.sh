@@ -37,7 +37,7 @@ prints "$(release/bin/hanode --version)" on n1 hanode --version
 [ "$(daemon_pid n1)" != "$daemon" ]
 eventually is_healthy 1
 stop_writers 10.77.0.1:6432
-on n1 test -s /usr/pgsql-15/lib/plugins/quorate_pool_1.so
+on n1 test -s /usr/pgsql-15/lib/plugins/quorate_pool_2.so
 prints "$postmaster" postmaster_pid n1
 on n1 grep -q 10.77.0.1 /etc/quorate/hactl.toml
 

@@ -129,7 +129,7 @@ impl Postgres {
     /// Lets pools use the server library. Returns `false` if it is not installed.
     pub fn enable_pool_library(&self) -> bool {
         let sql =
-            "LOAD '$libdir/plugins/quorate_pool_1'; ALTER ROLE ALL SET quorate_pool.enabled = on";
+            "LOAD '$libdir/plugins/quorate_pool_2'; ALTER ROLE ALL SET quorate_pool.enabled = on";
         match psql(self.port, "user=postgres", sql) {
             Err(error) if error.contains("No such file") => false,
             result => result.map(|_| true).expect("load the library"),

@@ -32,7 +32,7 @@
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 
-#include "catalog_stamp.h"
+#include "quorate_pool.h"
 
 typedef struct
 {

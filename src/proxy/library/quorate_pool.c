@@ -17,10 +17,12 @@
  * alone. The count never decreases, so there is nothing for a client to clear.
  *
  * It also keeps a function from resetting a client's startup value, tells when
- * a query on a standby needs the primary, and shows whether stored code has
- * changed (catalog_stamp.c).
+ * a query on a standby needs the primary, shows whether stored code has changed
+ * (catalog_stamp.c), and has PL/pgSQL functions compiled for each client's path
+ * and settings (compiled_functions.c).
  *
- * An incompatible change of the report needs a new number in the file name.
+ * The file name needs a new number if the report changes incompatibly, or if
+ * the proxy relies on something new.
  */
 #include "postgres.h"
 
@@ -59,7 +61,7 @@
 #include "utils/syscache.h"
 #include "utils/timestamp.h"
 
-#include "catalog_stamp.h"
+#include "quorate_pool.h"
 
 PG_MODULE_MAGIC;
 
@@ -344,22 +346,20 @@ check_nested_set(VariableSetStmt *set)
 	}
 }
 
-static bool
-is_set_by_session(const char *name)
+struct config_generic *
+find_setting(const char *name)
 {
 #if PG_VERSION_NUM >= 160000
-	struct config_generic *setting = find_option(name, false, true, ERROR);
-
-	return setting && setting->source == PGC_S_SESSION;
+	return find_option(name, false, true, ERROR);
 #else
 	struct config_generic **all = get_guc_variables();
 
 	for (int i = GetNumConfigOptions() - 1; i >= 0; i--)
 	{
-		if (all[i]->source == PGC_S_SESSION && pg_strcasecmp(all[i]->name, name) == 0)
-			return true;
+		if (pg_strcasecmp(all[i]->name, name) == 0)
+			return all[i];
 	}
-	return false;
+	return NULL;
 #endif
 }
 
@@ -371,7 +371,9 @@ check_startup_values(void)
 
 	for (char *name; (name = next_name(&list)); pfree(name))
 	{
-		if (!is_set_by_session(name))
+		struct config_generic *setting = find_setting(name);
+
+		if (setting == NULL || setting->source != PGC_S_SESSION)
 			refuse_reset(name);
 	}
 }
@@ -388,6 +390,8 @@ on_object_access(ObjectAccessType access, Oid catalog, Oid id, int part, void *a
 	}
 	else if (access != OAT_NAMESPACE_SEARCH)
 		count_event();
+	if (access == OAT_POST_CREATE && catalog == ProcedureRelationId)
+		note_created_function(id);
 	if (next_object_access)
 		next_object_access(access, catalog, id, part, argument);
 }
@@ -397,17 +401,25 @@ static bool
 on_function_lookup(Oid id)
 {
 	note_function(id);
-	return next_needs_fmgr && next_needs_fmgr(id);
+	return (next_needs_fmgr && next_needs_fmgr(id)) || may_compile(id);
 }
 
-/* Sees the functions with SECURITY DEFINER or SET, which bypass the hook above. */
+/*
+ * Sees the functions that the hook above asks for, and those with SECURITY
+ * DEFINER or SET, which bypass it. Nothing may fail between begin_call() and
+ * end_call() without reaching the latter.
+ */
 static void
 on_function_call(FmgrHookEventType event, FmgrInfo *function, Datum *private)
 {
 	if (event == FHET_START)
 		note_function(function->fn_oid);
+	else
+		end_call(function, event == FHET_ABORT);
 	if (next_fmgr)
 		next_fmgr(event, function, private);
+	if (event == FHET_START)
+		begin_call(function);
 }
 
 /* An identity column uses its sequence without calling a function. */
@@ -715,6 +727,7 @@ _PG_init(void)
 	if (MyBackendType != B_BACKEND || ActivePortal == NULL || extensions == NULL)
 		return;
 
+	init_compiled_functions();
 	caller = MemoryContextSwitchTo(TopMemoryContext);
 	stateless_extensions = psprintf(",%s,", extensions);
 	initStringInfo(&settings);

@@ -1,4 +1,5 @@
-//! Keeps the variable types that one client has looked up from reaching another.
+//! Keeps the variable types that one client has looked up from reaching another, on backends without
+//! the server library.
 //!
 //! PL/pgSQL looks them up when a backend first calls a function, and no reset undoes that. An equal
 //! `search_path` is not enough to share them: a session can change its path or role, or create a
@@ -7,8 +8,10 @@
 //! path is not certain, the backend is closed when the client releases it.
 //!
 //! A temporary table can hide any type. Its session gets an unused backend if that is known in time,
-//! and no other client gets that backend.
+//! and no other client gets that backend. It can also hide a table in a function's plans, which
+//! PostgreSQL notices only for a backend's first temporary table.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use quorate_pgwire::frames::{self, HEADER_BYTES};
@@ -79,10 +82,14 @@ pub(super) struct CachedTypes {
     origin: Option<TypeOrigin>,
     /// The [`PooledClient::presence`] of that client.
     owner: Weak<()>,
-    /// Whether the database had no such function at the backend's latest inspection.
+    /// Whether the backend has the library, or the database had no such function at the backend's
+    /// latest inspection.
     are_impossible: bool,
-    /// Whether the backend has served another client before its current one.
+    /// Whether they may include those of another client than the current one.
     pub(super) are_inherited: bool,
+    pub(super) has_temp_schema: bool,
+    /// Whether the next client's temporary tables could go unnoticed by the plans of functions.
+    pub(super) need_new_plans: bool,
 }
 
 impl CachedTypes {
@@ -118,9 +125,14 @@ pub(super) fn record(
     earlier_path: &SearchPath,
     ran_ddl: bool,
 ) {
+    if server.backend.library.recompiles_functions() {
+        server.backend.types.are_impossible = true;
+        return;
+    }
     let Some(scan) = server.catalog.latest() else { return };
     let (stored, names) = (&scan.settings, &client.session.trace.names);
     server.backend.types.are_impossible = stored.count_keys(&Effect::CachesTypes) == 0;
+    server.backend.types.need_new_plans = server.backend.types.has_temp_schema && stored.has_code;
     let has_hidden = stored.had_recently(&Effect::HidesType, &names.mentions);
     server.taint = server.taint.or(has_hidden.then_some(DiscardReason::SearchPath));
     let has_called = stored.had_recently(&Effect::CachesTypes, &names.mentions);
@@ -140,6 +152,9 @@ pub(super) fn record(
 impl PooledClient {
     /// Returns the cached types that the client's next transaction can use; `None` for any.
     pub(super) fn required_types(&self) -> Option<TypeOrigin> {
+        if !self.connector.group.has_lacked_library.load(Ordering::Relaxed) {
+            return None;
+        }
         let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
         let stored = stored.filter(|stored| stored.count_keys(&Effect::CachesTypes) > 0)?;
         let (texts, is_complete) = first_batch_texts(&self.wire.unread, &self.session);
@@ -161,11 +176,13 @@ impl PooledClient {
     /// Checks whether the client's next transaction begins with a temporary table that may hide a
     /// type. Before the pool's first scan, any may.
     pub(super) fn may_hide_type(&self) -> bool {
+        let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
         let input = &self.wire.unread;
-        if !contains(&input[..input.len().min(PREFIX_MAX)], "temp") {
+        if stored.as_ref().is_some_and(|stored| stored.count_keys(&Effect::HidesType) == 0)
+            || !contains(&input[..input.len().min(PREFIX_MAX)], "temp")
+        {
             return false;
         }
-        let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
         first_batch_texts(input, &self.session).0.into_iter().any(|text| match &stored {
             Some(stored) => reaches(text, stored, &[Effect::HidesType]),
             None => contains(text, "temp") && contains(text, "create"),

@@ -11,6 +11,7 @@ mod shared;
 mod unseen_code;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -278,7 +279,7 @@ pub(super) async fn scan_since(
     *catalog.latest.lock_unpoisoned() = Some(VerifiedScan { scan: scan.clone(), verified });
     drop(shared);
     // Any backend may have called such a function without being marked for it.
-    if needs_new_backends {
+    if needs_new_backends && group.has_lacked_library.load(Ordering::Relaxed) {
         slot.pools.reconnect(&group.cluster, Some(&group.user), Some(&group.database));
     }
     Ok(scan)

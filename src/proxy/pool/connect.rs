@@ -125,9 +125,9 @@ impl PoolConnector {
         previous: Option<LastUse>,
         can_open: bool,
     ) -> ConnectionRequest {
-        let needs_unused = match self.hides_type {
-            true => Some(DiscardReason::SearchPath),
-            false => self.needs_unused.then_some(DiscardReason::UnknownState),
+        let needs_unused = match self.needs_unused {
+            true => Some(DiscardReason::UnknownState),
+            false => self.hides_type.then_some(DiscardReason::SearchPath),
         };
         ConnectionRequest {
             class: self.class.clone(),

@@ -41,6 +41,8 @@ pub(super) struct PoolGroup {
     pub(super) logins: Semaphore,
     /// Whether the latest login has fired a trigger.
     pub(super) has_login_trigger: AtomicBool,
+    /// Whether any backend has run without the server library.
+    pub(super) has_lacked_library: AtomicBool,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
     /// By standby, because one that lags still has the old definitions.
     pub(super) routing_caches: Mutex<BTreeMap<Arc<str>, RoutingCache>>,
@@ -71,6 +73,7 @@ impl PoolGroup {
             latest_login: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
             has_login_trigger: AtomicBool::new(false),
+            has_lacked_library: AtomicBool::new(false),
             tickets: Mutex::default(),
             routing_caches: Mutex::default(),
             varying_settings: Mutex::default(),

@@ -389,9 +389,10 @@ impl Inspection<'_> {
                 || !session.digests.contains(&digest));
         let statement_count =
             str::from_utf8(value(summary::STATEMENTS)).ok().and_then(|n| n.parse().ok());
+        backend.types.has_temp_schema = value(summary::TEMP_SCHEMA) != b"0";
         let wanted = [
             (settings_changed, InternalStatement::Settings, SETTINGS),
-            (value(summary::TEMP_SCHEMA) != b"0", InternalStatement::Temporary, TEMP_OBJECT_QUERY),
+            (backend.types.has_temp_schema, InternalStatement::Temporary, TEMP_OBJECT_QUERY),
             (value(summary::LISTENS) == b"t", InternalStatement::Channels, CHANNELS_QUERY),
             (
                 statement_count.unwrap_or(0) != backend.statements.len(),

@@ -4,6 +4,7 @@
 //! While the count is that of the latest inspection, the report describes the whole session.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use quorate_pgwire::quote;
 use quorate_types::lock::MutexExt;
@@ -17,8 +18,8 @@ use super::statements::SharedStatement;
 use crate::auth::login::LoginFailure;
 use crate::sql::setting_names::custom_name;
 
-/// Any role may load a library from this directory. The number is the version of the reports.
-const FILE: &str = "$libdir/plugins/quorate_pool_1";
+/// Any role may load a library from this directory. The number is the version of its interface.
+const FILE: &str = "$libdir/plugins/quorate_pool_2";
 const REPORT_NAME: &[u8] = b"quorate_pool\0";
 /// Precedes the results of a query on a standby that has used something only the primary can answer.
 pub(super) const NEEDS_PRIMARY: &[u8] = b"quorate_pool.route\0primary\0";
@@ -109,6 +110,12 @@ pub(super) struct ServerLibrary {
 impl ServerLibrary {
     pub(super) fn is_active(&self) -> bool {
         self.report.is_some()
+    }
+
+    /// Whether the backend compiles a PL/pgSQL function again if its types or constants would differ
+    /// (`library/compiled_functions.c`).
+    pub(super) fn recompiles_functions(&self) -> bool {
+        self.is_trusted
     }
 
     /// Whether any of these flags is set, or unknown.
@@ -229,6 +236,7 @@ pub(super) async fn load(server: &mut PooledServer) -> Result<(), Error> {
     library.initial_role = library.report.as_ref().map(|it| it.role.clone()).unwrap_or_default();
     let is_active = library.is_active();
     library.is_trusted = is_active;
+    pool.group.has_lacked_library.fetch_or(!is_active, Ordering::Relaxed);
     if pool.has_library.lock_unpoisoned().replace(is_active) != Some(is_active) {
         let (server, user, database) = (&*pool.address, &pool.group.user, &pool.group.database);
         match is_active {

@@ -73,6 +73,7 @@ pub(super) fn handoff(
     backend.has_inherited_plans |= is_other;
     let discards_plans = backend.has_inherited_plans
         && (std::mem::take(&mut backend.has_mixed_plans)
+            || is_other && backend.types.need_new_plans
             || session.parses_differently()
             || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some());
     backend.has_inherited_plans &= !discards_plans;

@@ -44,20 +44,9 @@ pub(super) fn keeps_state(body: &[u8]) -> bool {
         || hints.iter().any(|word| contains(body, word)) && has_stateful_command(body, true)
 }
 
-/// Returns the names in the types of a function's variables that have no schema. PL/pgSQL looks them
-/// up once per backend, and not even `DISCARD ALL` undoes that.
+/// Returns the names in the types and collations of a function's variables that have no schema.
+/// PL/pgSQL looks them up once per backend, and not even `DISCARD ALL` undoes that.
 pub(super) fn unqualified_types(body: &[u8]) -> Vec<Vec<u8>> {
-    let unqualified = |declaration: &[Token<'_>]| {
-        let words = declaration.iter().skip(1).skip_while(|word| word.is("constant"));
-        let words: Vec<_> = words.take(5).collect();
-        let is_unqualified = match words[..] {
-            // The type of `table.column`.
-            [_, dot, _, percent, kind] if dot.is(".") && percent.is("%") => kind.is("type"),
-            [_, dot, ..] => !dot.is("."),
-            _ => true,
-        };
-        words.first()?.name().filter(|_| is_unqualified).map(Vec::from)
-    };
     let mut names = Vec::new();
     if !contains(body, "declare") {
         return names;
@@ -65,11 +54,45 @@ pub(super) fn unqualified_types(body: &[u8]) -> Vec<Vec<u8>> {
     for lexer in lexers(body) {
         let tokens: Vec<_> = lexer.collect();
         for rest in tokens.split(|token| token.is("declare")).skip(1) {
-            let section = rest.split(|token| token.is("begin")).next().unwrap_or_default();
-            names.extend(section.split(|token| token.is(";")).filter_map(unqualified));
+            let statements = rest.split(|token| token.is(";"));
+            let is_declaration =
+                |words: &&[Token<'_>]| words.first().is_some_and(|it| !it.is("begin"));
+            for declaration in statements.take_while(is_declaration) {
+                names.extend(declared_types(declaration).filter_map(unqualified_name));
+            }
         }
     }
     names
+}
+
+/// Returns the tokens from the start of a variable's type and collation, or of the type of each of a
+/// cursor's arguments.
+fn declared_types<'a, 'b>(declaration: &'a [Token<'b>]) -> impl Iterator<Item = &'a [Token<'b>]> {
+    let head = declaration[1..].split(|token| token.is_any(&["=", "default", "for", "is"])).next();
+    let head = head.unwrap_or_default();
+    let is_cursor = head.iter().any(|token| token.is("cursor"));
+    let begins_type = move |at: usize| match head[..at] {
+        [] => !head[0].is("constant"),
+        [first] if first.is("constant") => true,
+        [.., last] if last.is("collate") => true,
+        [.., before, _name] => is_cursor && before.is_any(&["(", ","]),
+        _ => false,
+    };
+    (0..head.len()).filter(move |at| begins_type(*at)).map(move |at| &head[at..])
+}
+
+fn unqualified_name(words: &[Token<'_>]) -> Option<Vec<u8>> {
+    let name = match words {
+        // Each session has other tables there.
+        [schema, dot, name, ..] if schema.is("pg_temp") && dot.is(".") => name,
+        // The type of `table.column`.
+        [table, dot, _, percent, kind, ..] if dot.is(".") && percent.is("%") && kind.is("type") => {
+            table
+        }
+        [_, dot, ..] if dot.is(".") => return None,
+        _ => words.first()?,
+    };
+    name.name().map(Vec::from)
 }
 
 fn has_stateful_command(code: &[u8], is_outermost: bool) -> bool {
@@ -245,6 +268,11 @@ mod tests {
             ("p \"orders\".price%TYPE;", true),
             ("s CONSTANT orders[] := '{}';", true),
             ("BEGIN DECLARE r orders;", true),
+            ("c CURSOR (orders int, k app.orders) FOR SELECT (1), x orders;", false),
+            ("c NO SCROLL CURSOR (n numeric(3, 1), k orders.id%TYPE) IS SELECT;", true),
+            ("c CURSOR FOR SELECT 1 AS begin; r orders;", true),
+            ("t text COLLATE orders;", true),
+            ("p pg_temp.orders.price%TYPE;", true),
         ] {
             let body = format!("DECLARE {declarations} BEGIN PERFORM f(); END");
             let names = unqualified_types(body.as_bytes());

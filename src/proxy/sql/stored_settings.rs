@@ -35,11 +35,12 @@ pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolan
     pg_identify_object_as_address(1255, objid, 0) a,
     pg_get_functiondef(CASE WHEN a.type <> 'aggregate' THEN objid END) code)";
 
-/// Query for the names that types or tables have in several schemas, apart from temporary ones.
-/// `typarray` is 0 for an array type.
+/// Query for the names that types, tables or collations have in several schemas, apart from temporary
+/// ones. `typarray` is 0 for an array type.
 pub(crate) const SHARED_TYPES_QUERY: &str = "SELECT typname FROM pg_type WHERE oid >= 16384 AND typarray <> 0 \
      AND typnamespace NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_')) \
-     GROUP BY typname HAVING count(*) > 1";
+     GROUP BY typname HAVING count(*) > 1 \
+     UNION SELECT collname FROM pg_collation GROUP BY collname HAVING count(DISTINCT collnamespace) > 1";
 
 /// Must precede [`query`] in its transaction. With the outdated statistics that follow a migration,
 /// nested loops would take quadratic time. Plain index scans would hide the entries of dropped objects.
@@ -164,6 +165,8 @@ pub(crate) struct StoredSettings {
     pub(crate) number: ScanNumber,
     /// The custom settings that stored code names.
     pub(crate) names: BTreeSet<String>,
+    /// Whether the database has any function with a body.
+    pub(crate) has_code: bool,
     effects: BTreeMap<Effect, Keys>,
     may_reset: BTreeSet<String>,
     /// The functions that have [`Effect::CachesTypes`] through a declaration of their own, or had it
@@ -239,6 +242,7 @@ impl StoredSettings {
             stored.add(key, found);
             consume_budget().await;
         }
+        stored.has_code = !functions.is_empty();
         for (name, function) in declared {
             stored.add_if(shared_types.contains(&name), Effect::CachesTypes, function);
         }

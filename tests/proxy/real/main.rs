@@ -6,6 +6,7 @@
 
 mod admin;
 mod commits;
+mod compiled_functions;
 mod drivers;
 mod faults;
 mod hidden_state;

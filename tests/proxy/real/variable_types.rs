@@ -28,18 +28,22 @@ const ENTER: &str = "CREATE FUNCTION public.enter(text, bool) RETURNS text LANGU
 const TENANT_ROLES: &str = "CREATE ROLE a ROLE app; CREATE ROLE b ROLE app; \
     GRANT USAGE ON SCHEMA a, b TO a, b; GRANT SELECT ON a.orders, b.orders TO a, b";
 /// Makes `a` the user's default path.
-const DEFAULT_A: &str = "ALTER ROLE app SET search_path = a";
-const NET: &str = "SELECT public.net()";
-const BACKEND_OF_NET: &str = "SELECT pg_backend_pid() WHERE public.net() = 100";
+pub(super) const DEFAULT_A: &str = "ALTER ROLE app SET search_path = a";
+pub(super) const NET: &str = "SELECT public.net()";
+pub(super) const BACKEND_OF_NET: &str = "SELECT pg_backend_pid() WHERE public.net() = 100";
 
 fn primaries() -> impl Iterator<Item = Postgres> {
     [Some(Postgres::primary()), primary_with_library()].into_iter().flatten()
 }
 
-async fn start(primary: Postgres) -> PoolFixture {
+pub(super) async fn start(primary: Postgres) -> PoolFixture {
     let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
     pooled.administer(SCHEMA).await;
     pooled
+}
+
+pub(super) fn create_function(signature: &str, body: &str) -> String {
+    format!("CREATE FUNCTION public.{signature} LANGUAGE plpgsql AS $body${body}$body$")
 }
 
 async fn net_in_transaction(client: &Client, change: &str) -> String {
@@ -67,11 +71,20 @@ async fn assert_same_as_direct(setup: &str, scripts: [&[&str]; 2]) {
     for primary in primaries() {
         let pooled = start(primary).await;
         pooled.administer(setup).await;
-        let server = SocketAddr::from(([127, 0, 0, 1], pooled.primary.port));
-        let direct = run_scripts(server, scripts).await;
+        let direct = compare_with_direct(&pooled, scripts).await;
         assert_eq!(direct.iter().filter(|value| *value == "100").count(), 2, "{direct:?}");
-        assert_eq!(run_scripts(pooled.port, scripts).await, direct, "{scripts:?}");
     }
+}
+
+/// Returns the results on which the pool and direct connections agree.
+pub(super) async fn compare_with_direct(
+    pooled: &PoolFixture,
+    scripts: [&[&str]; 2],
+) -> Vec<String> {
+    let server = SocketAddr::from(([127, 0, 0, 1], pooled.primary.port));
+    let direct = run_scripts(server, scripts).await;
+    assert_eq!(run_scripts(pooled.port, scripts).await, direct, "{scripts:?}");
+    direct
 }
 
 /// Counts the backends on which clients take turns to call `net` between other requests.
@@ -88,6 +101,45 @@ async fn count_backends(clients: &[Client], before: &[&str], after: &[&str]) -> 
         }
     }
     backends.len()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_form_of_declaration_follows_the_path() {
+    let mut setup = String::new();
+    for (schema, scale, collation) in [("a", 1, "C"), ("b", 2, "POSIX")] {
+        setup += &format!(
+            "CREATE DOMAIN {schema}.amount AS numeric(5, {scale}); \
+             CREATE DOMAIN {schema}.\"begin\" AS numeric(5, {scale}); \
+             CREATE TABLE {schema}.prices (net numeric(5, {scale})); \
+             CREATE COLLATION {schema}.names FROM \"{collation}\"; "
+        );
+    }
+    let bodies = [
+        "DECLARE x amount := 1; BEGIN RETURN x; END",
+        "DECLARE x CONSTANT \"begin\" NOT NULL DEFAULT 1; BEGIN RETURN x; END",
+        "DECLARE x U&\"\\0061mount\" = 1; BEGIN RETURN x; END",
+        "DECLARE x amount[] := '{1}'; BEGIN RETURN x; END",
+        "DECLARE t text := '; BEGIN'; /* ; BEGIN */ x prices . net % TYPE := 1; BEGIN RETURN x; END",
+        "BEGIN IF true THEN <<nested>> DECLARE x Amount := 1; BEGIN RETURN x; END; END IF; END",
+        "DECLARE c CURSOR (k amount, n numeric(3, 1)) FOR SELECT k; x text; \
+         BEGIN OPEN c(1, 2); FETCH c INTO x; CLOSE c; RETURN x; END",
+        "DECLARE c CURSOR FOR SELECT 1 AS begin; x amount := 1; BEGIN RETURN x; END",
+        "DECLARE x text COLLATE names := ''; \
+         BEGIN RETURN collcollate FROM pg_collation WHERE oid = (COLLATION FOR (x))::regcollation; END",
+    ];
+    for (i, body) in bodies.iter().enumerate() {
+        setup += &(create_function(&format!("f{i}() RETURNS text"), body) + ";");
+    }
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer(&format!("{DEFAULT_A}; SET search_path = a; {setup}")).await;
+        for (i, body) in bodies.iter().enumerate() {
+            let call = format!("SELECT public.f{i}()");
+            let switches = ["BEGIN", "SELECT 1", "SET LOCAL search_path = b", &call, "COMMIT"];
+            let results = compare_with_direct(&pooled, [&[&call], &switches]).await;
+            assert_ne!(results[0], results[4], "{body}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -374,6 +426,24 @@ async fn the_column_type_of_a_dropped_temporary_table_reaches_no_other_client() 
     assert_same_as_direct(&setup, [&hides, &[price]]).await;
 }
 
+/// PostgreSQL plans again for a backend's first temporary table, but not for a later one.
+#[tokio::test(flavor = "multi_thread")]
+async fn plans_follow_a_temporary_table_on_a_backend_that_has_had_one() {
+    let price = create_function("price() RETURNS text", "BEGIN RETURN price FROM orders; END");
+    let call = "SELECT public.price()";
+    let reads = ["CREATE TEMP TABLE scratch () ON COMMIT DROP", call];
+    let create = "CREATE TEMP TABLE orders ON COMMIT DROP AS SELECT 7 AS price";
+    let hides = ["BEGIN", "SELECT 1", create, call, "COMMIT", call];
+    for primary in primaries() {
+        let pooled =
+            PoolFixture::start_on(primary, "CREATE TABLE orders AS SELECT 100 AS price", |_| {})
+                .await;
+        pooled.administer(&price).await;
+        let results = compare_with_direct(&pooled, [&reads, &hides]).await;
+        assert_eq!([&results[1], &results[5], &results[7]], ["100", "7", "100"]);
+    }
+}
+
 /// The client can neither log in nor use the open connection, so waiting for the pool would not help.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_password_is_reported_if_all_backends_have_other_types() {
@@ -405,9 +475,8 @@ async fn a_backend_with_the_types_of_a_disconnected_client_is_replaced() {
     pooled.until_backends(2, "true").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_old_password_keeps_no_backend_whose_types_have_become_ambiguous() {
-    let pooled = start(Postgres::primary()).await;
+/// Returns what a client with an old password gets from `net`, after its type has become ambiguous.
+pub(super) async fn net_with_old_password(pooled: &PoolFixture) -> String {
     pooled.administer("ALTER TABLE b.orders RENAME TO drafts").await;
     let a = pooled.client("SET search_path = a").await;
     assert_eq!(value_or_sqlstate(&a, NET).await, "100");
@@ -421,5 +490,10 @@ async fn an_old_password_keeps_no_backend_whose_types_have_become_ambiguous() {
     pooled.administer("ALTER TABLE b.drafts RENAME TO orders").await;
     // The inspection after this statement finds the second type.
     run(&b, "SET work_mem = '5MB'").await;
-    assert_eq!(value_or_sqlstate(&b, NET).await, "28P01");
+    value_or_sqlstate(&b, NET).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_password_keeps_no_backend_whose_types_have_become_ambiguous() {
+    assert_eq!(net_with_old_password(&start(Postgres::primary()).await).await, "28P01");
 }

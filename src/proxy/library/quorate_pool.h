@@ -1,0 +1,29 @@
+/* What the library's files share. The server's symbols and those of all libraries are in one namespace. */
+#include "fmgr.h"
+#include "utils/guc_tables.h"
+
+#pragma GCC visibility push(hidden)
+
+/* quorate_pool.c */
+extern struct config_generic *find_setting(const char *name);
+
+/* catalog_stamp.c */
+extern void define_catalog_stamp(void);
+
+/* schema_changes.c */
+extern void watch_catalogs(void);
+extern uint64 count_catalog_changes(void);
+extern uint64 count_schema_changes(void);
+
+/* declared_names.c */
+extern List *list_declared_names(const char *source);
+extern uint64 hash_declared_objects(List *names);
+
+/* compiled_functions.c */
+extern void init_compiled_functions(void);
+extern bool may_compile(Oid function);
+extern void note_created_function(Oid function);
+extern void begin_call(FmgrInfo *function);
+extern void end_call(FmgrInfo *function, bool has_failed);
+
+#pragma GCC visibility pop
