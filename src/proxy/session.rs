@@ -2,6 +2,7 @@
 
 pub(crate) mod buffer;
 pub(crate) mod commit_guard;
+mod described_types;
 pub(crate) mod hidden_settings;
 mod long_statement;
 pub(crate) mod migration;
@@ -907,6 +908,9 @@ impl DedicatedSession {
             rows.map(|rows| SessionSnapshot::from_rows(&rows, &migration.startup.user));
         if let Some(state) = migration.state.as_mut().filter(|state| state.was_asked_for_mark) {
             state.delivery_mark = state.delivery_mark.take().or(earlier_mark);
+        }
+        if let Some(state) = &mut migration.state {
+            state.described_types.clone_from(&self.relay.statements.described.by_name);
         }
         let (state, status) = (migration.state.as_ref(), &self.registration.control.status);
         self.relay

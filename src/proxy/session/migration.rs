@@ -383,6 +383,9 @@ pub(super) async fn restore_session(
                 let text = "could not restore the session's state on the new primary";
                 return Err(ErrorResponse::primary_changed(text.to_owned()).into());
             }
+            if let Some(state) = state {
+                state.verify_result_types(server, &mut for_client).await?;
+            }
             None
         }
     };

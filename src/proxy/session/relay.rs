@@ -379,8 +379,11 @@ impl Relay {
         let is_lost = self.lost_transaction == LostTransaction::Forwarding;
         let (mut is_rejected, mut step) = (false, ProbeStep::Forward);
         let inspect = |tag, body: &[u8], is_whole| {
-            is_rejected = (self.is_canceled || self.lost_transaction == LostTransaction::Open)
-                && tag != frontend::TERMINATE;
+            // The rest of a failed COPY gets no reply. The server ignores it.
+            let is_copy =
+                matches!(tag, frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL);
+            let continues_lost = self.lost_transaction == LostTransaction::Open && !is_copy;
+            is_rejected = (self.is_canceled || continues_lost) && tag != frontend::TERMINATE;
             if is_rejected {
                 return ScanAction::Stop;
             }
@@ -518,6 +521,7 @@ impl Relay {
             }
             if !protocol.is_busy() {
                 guard.all_answered();
+                statements.described.all_answered();
                 trace.iter_mut().for_each(|trace| trace.all_answered(protocol.in_transaction()));
             }
             ScanAction::Pass
@@ -651,8 +655,9 @@ impl Relay {
     fn start_internal_query(&mut self, mut query: OwnQuery, messages: Vec<u8>) {
         (query.unread, self.to_client.needs_scan) =
             (std::mem::take(&mut self.to_client.pending), false);
-        (self.internal_query, self.to_server.backlog) =
-            (Some(Box::new(query)), WriteBuffer::new(messages));
+        self.internal_query = Some(Box::new(query));
+        // The server may have yet to accept the rest of a failed COPY.
+        self.to_server.backlog.bytes.extend(messages);
     }
 
     /// Starts the state query, after [`RelayEvent::StateQueryDue`]. [`RelayEvent::StateQueried`]
@@ -717,6 +722,7 @@ impl Relay {
         loss: MigrationLoss,
     ) {
         self.server = server.stream;
+        self.statements.described.all_answered();
         self.guard.discard_held();
         self.withheld = Withheld::default();
         if self.internal_query.take().is_some() {

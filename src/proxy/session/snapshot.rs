@@ -6,7 +6,7 @@
 
 mod new_version;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{frontend, target};
@@ -140,6 +140,8 @@ pub(crate) struct SessionSnapshot {
     statements: Vec<ParsedStatement>,
     /// The result types of `statements`, which are read only before a major version upgrade.
     result_types: Vec<Option<ResultTypes>>,
+    /// The result types that the client was told, by statement name.
+    pub(super) described_types: BTreeMap<Vec<u8>, ResultTypes>,
     channels: Vec<String>,
     pub(super) was_asked_for_mark: bool,
     pub(super) delivery_mark: Option<DeliveryMark>,
@@ -240,6 +242,7 @@ impl SessionSnapshot {
         };
         self.statements = statements.named().map(decode).collect::<Option<_>>()?;
         self.result_types.clear();
+        self.described_types.clone_from(&statements.described.by_name);
         Some(())
     }
 

@@ -10,6 +10,7 @@ use quorate_pgwire::sql::{split_cstring, truncate_name};
 
 use crate::message_stream::messages;
 use crate::recovery::{REQUEST_BYTES_MAX, StatementTexts};
+use crate::session::described_types::DescribedTypes;
 
 /// Maximum size of a buffer that is kept for reuse.
 const IDLE_BYTES_MAX: usize = 512;
@@ -33,6 +34,7 @@ pub(super) struct ParsedStatements {
     pub(super) has_deallocated: bool,
     /// Whether only that query can tell which statements exist.
     pub(super) is_uncertain: bool,
+    pub(super) described: DescribedTypes,
 }
 
 impl StatementTexts for ParsedStatements {
@@ -45,6 +47,7 @@ impl StatementTexts for ParsedStatements {
 
 impl ParsedStatements {
     pub(super) fn sent(&mut self, tag: u8, body: &[u8]) {
+        self.described.sent(tag, body);
         let body = match tag {
             frontend::PARSE | frontend::CLOSE => body,
             frontend::QUERY if body == DEALLOCATE_ALL => body,
@@ -63,6 +66,7 @@ impl ParsedStatements {
     }
 
     pub(super) fn received(&mut self, tag: u8, body: &[u8]) {
+        self.described.received(tag, body);
         self.confirmed += usize::from(
             matches!(tag, backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE)
                 || (tag, body) == (backend::COMMAND_COMPLETE, DEALLOCATE_ALL),
@@ -120,8 +124,10 @@ impl ParsedStatements {
         *self = Self {
             named: statements.map(|(name, source)| (name.to_vec(), source.to_vec())).collect(),
             unnamed: if self.is_uncertain { Vec::new() } else { std::mem::take(&mut self.unnamed) },
+            described: std::mem::take(&mut self.described),
             ..Self::default()
         };
+        self.described.by_name.retain(|name, _| self.named.contains_key(name));
     }
 
     pub(super) fn named(&self) -> impl Iterator<Item = (&[u8], &[u8])> {

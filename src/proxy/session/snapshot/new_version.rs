@@ -56,6 +56,33 @@ impl SessionSnapshot {
         self.result_types = types;
     }
 
+    /// Checks that the statements restored on `server` have the result types that the client knows.
+    /// DDL can change them without an upgrade.
+    pub(crate) async fn verify_result_types(
+        &self,
+        server: &mut MessageStream,
+        for_client: &mut Vec<u8>,
+    ) -> Result<(), LoginFailure> {
+        let (mut described, mut requests) = (Vec::new(), Vec::new());
+        for (name, ..) in &self.statements {
+            if let Some(types) = self.described_types.get(name.as_bytes()) {
+                described.push((name, types));
+                requests.push(describe_and_sync(name));
+            }
+        }
+        let outcomes = run_requests(server, &requests, for_client).await?;
+        for ((name, types), outcome) in described.into_iter().zip(outcomes) {
+            if outcome.as_ref() != Ok(types) {
+                let text = format!(
+                    "the session cannot be migrated: the result types of prepared statement \
+                     \"{name}\" have changed"
+                );
+                return Err(ErrorResponse::primary_changed(text).into());
+            }
+        }
+        Ok(())
+    }
+
     /// Restores this state in a new session, and returns it without the statements that the server
     /// has rejected. Messages for the client are appended to `for_client`. The caller sets the
     /// deadline.

@@ -126,3 +126,49 @@ async fn a_role_that_the_session_has_left_does_not_return() {
     until("the session migrates", async || failover.counters().moved == 1).await;
     assert_eq!(client.run("Q SELECT WHERE current_user = 'app'").await, "TDC<I>");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_with_other_result_types_is_not_restored() {
+    let failover = Failover::start(false, "INSERT INTO t VALUES (1)").await;
+    let prepare = async || {
+        let client = connect_app(failover.proxy.rw).await;
+        let statement = client.prepare("TABLE t").await.expect("prepare the statement");
+        (client, statement)
+    };
+    let captured = prepare().await;
+    failover.capture().await;
+    let recent = prepare().await;
+    // PostgreSQL rejects both statements from now on, with 0A000.
+    let alter = "ALTER TABLE t ALTER k TYPE real";
+    failover.admin.batch_execute(alter).await.expect(alter);
+    let (current, statement) = prepare().await;
+    flush_wal(&failover.admin).await;
+    until_replayed(&failover.old, &failover.new).await;
+    failover.promote().await;
+    failover.activate();
+    until("the sessions leave the old primary", async || {
+        failover.counters().moved + failover.counters().ended == 3
+    })
+    .await;
+    let row = current.query_one(&statement, &[]).await.expect("run the statement");
+    assert_eq!(row.get::<_, f32>(0), 1.0);
+    for (client, statement) in [captured, recent] {
+        let misread = client.query_one(&statement, &[]).await.map(|row| row.get::<_, i32>(0));
+        assert!(misread.is_err(), "{misread:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rest_of_a_lost_copy_is_ignored() {
+    let failover = Failover::start(false, "").await;
+    let mut client = RawClient::after(failover.proxy.rw, "Q BEGIN").await;
+    client.start("Q COPY t FROM STDIN").await;
+    client.replies_until(backend::COPY_IN_RESPONSE).await;
+    failover.promote().await;
+    failover.activate();
+    assert_eq!(client.replies().await, "[40001]<E>");
+    // Drivers send their remaining data before they read the error.
+    client.send(&[(frontend::COPY_DATA, b"1\n"), (frontend::COPY_DONE, b"")]).await;
+    assert_eq!(client.run("Q ROLLBACK").await, "C<I>");
+    assert_eq!(client.run("Q TABLE t").await, "TC<I>");
+}
