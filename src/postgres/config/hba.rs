@@ -115,6 +115,8 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
             text.push_str(&format!("{kind} postgres \"{replication}\" {peer} scram-sha-256\n"));
         }
     }
+    // That role is a superuser, and one of the operator's rules may trust all users.
+    text.push_str(&format!("{}\n", remote_agent_rule()));
     let defaults = DEFAULT_RULES.map(str::to_owned);
     let operator = if rules.operator.is_empty() { &defaults[..] } else { &rules.operator };
     if rules.admits == Admission::Superuser {
@@ -175,6 +177,10 @@ fn agent_rule() -> String {
     format!("local all \"{AGENT_ROLE}\" peer map={AGENT_IDENT_MAP}")
 }
 
+fn remote_agent_rule() -> String {
+    format!("host all \"{AGENT_ROLE}\" all reject")
+}
+
 /// Returns the `pg_ident.conf` line for our OS user. PostgreSQL takes a quoted name literally
 /// unless it starts with a slash, which no user name does.
 fn agent_map(user: &str) -> String {
@@ -192,6 +198,7 @@ pub fn is_generated_map(line: &str) -> bool {
 /// operator's.
 pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule()
+        || line.trim() == remote_agent_rule()
         || line.contains(&format!(",{COLLATION_MISMATCH_DATABASE} "))
         || superuser_peer_rules(superuser).iter().any(|rule| rule == line.trim())
     {
@@ -282,10 +289,11 @@ mod tests {
         assert_eq!(lines[4], "host replication \"replicator\" 10.0.0.1/32 scram-sha-256");
         assert_eq!(lines[7], "host postgres \"rewinder\" fd00::1/128 scram-sha-256");
         assert_eq!(lines[8], "host replication \"replicator\" db3.example scram-sha-256");
-        assert_eq!(lines[10..], ["host all all 10.0.0.0/8 md5"]);
+        assert_eq!(lines[10], "host all \"quorate_agent\" all reject");
+        assert_eq!(lines[11..], ["host all all 10.0.0.0/8 md5"]);
         let theirs =
             lines.iter().filter(|l| !is_generated_rule(l, "admin", "replicator", "rewinder"));
-        assert_eq!(theirs.collect::<Vec<_>>(), [&lines[10]]);
+        assert_eq!(theirs.collect::<Vec<_>>(), [&lines[11]]);
         let syncs = HbaConfig { slot_sync: true, ..rules(&["host all all 10.0.0.0/8 md5"]) };
         let text = render(&syncs).unwrap();
         assert!(text.contains("host postgres \"replicator\" 10.0.0.1/32 scram-sha-256"), "{text}");
@@ -344,7 +352,7 @@ mod tests {
         #[test]
         fn rules_cannot_inject_lines(line in "(?s).*") {
             if let Ok(text) = render(&rules(&[&line])) {
-                prop_assert_eq!(text.lines().count(), 12);
+                prop_assert_eq!(text.lines().count(), 13);
             }
         }
     }

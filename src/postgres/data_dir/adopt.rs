@@ -320,6 +320,7 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
     if !all.is_generated {
         config.source.is_foreign = true;
         config.check_managed(&all.values);
+        config.check_trust_rules();
         let quorum = config.source.write_quorum;
         config.source.write_quorum_min =
             parameters::patroni_quorum_min(pgdata, &paths.main).unwrap_or(quorum).min(quorum);

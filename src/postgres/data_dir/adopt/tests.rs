@@ -368,6 +368,34 @@ fn protections_that_cannot_be_kept_are_refused_by_name() {
 }
 
 #[test]
+fn a_trust_rule_that_excludes_the_superuser_must_not_admit_the_internal_roles() {
+    let network = "host all all 10.0.0.0/24 trust";
+    for (first, second, is_refused) in [
+        // Debian's first rule.
+        ("local all postgres peer", "local all all trust", true),
+        ("host all postgres all reject", network, true),
+        ("host all admin,\"postgres\" 0.0.0.0/0 scram-sha-256", network, true),
+        ("host all postgres 10.0.0.7/32 reject", network, true),
+        ("host all postgres 10.9.0.0 255.0.0.0 reject", network, true),
+        ("host shop postgres all reject", "host shop all 10.0.0.0/24 trust", true),
+        ("host all postgres all reject", "host all app,+staff 10.0.0.0/24 trust", false),
+        ("host all postgres all reject", "host all all 10.0.0.0/24 md5", false),
+        ("host all postgres all reject", "host replication all 10.0.0.0/24 trust", false),
+        // These clients can already log in as the superuser.
+        ("local all postgres peer", network, false),
+        ("host all postgres 10.1.0.0/16 reject", network, false),
+        ("host shop postgres all reject", network, false),
+        ("host all postgres all trust", network, false),
+        (network, "host all postgres all reject", false),
+    ] {
+        let rules = format!("{first}\n{second}\n");
+        let found = read_files(&[("pg_hba.conf", &rules)]);
+        assert_eq!(found.problems.len(), usize::from(is_refused), "{found:?}");
+        assert!(found.problems.iter().all(|problem| problem.contains(second)), "{found:?}");
+    }
+}
+
+#[test]
 fn durability_settings_are_reported() {
     let text = "wal_level = LOGICAL\nsynchronous_commit = local\n\
                 synchronous_standby_names = 'ANY 2 (a, b)'\n";
