@@ -206,7 +206,8 @@ fn closed_from_the_first_start() {
             (metrics.ends_with(" 200") && nodes.len() == 4).then_some(())
         })
         .await;
-        assert_eq!(as_root(&cluster, &new, &["status"]).await.code, 0);
+        let status = as_root(&cluster, &new, &["status"]).await;
+        assert_eq!(status.code, 0, "{status:?}");
 
         eprintln!("-- root and the node's proxy need nothing while the daemon is down");
         let standby = cluster.standbys().await[0];
