@@ -247,6 +247,8 @@ struct ProcessCache {
     /// Whether this PostgreSQL server is known to have been cut off from older primaries' WAL
     /// (sealed for a failover) ever since it started.
     only_sealed: bool,
+    /// `None` once the standby may have received more WAL.
+    last_seal: Option<lifecycle::catalog_lock::LastSeal>,
     /// PostgreSQL configuration files to install once the running standby has connected to its
     /// primary.
     conf_once_streaming: Option<parameters::conf::ConfigFiles>,

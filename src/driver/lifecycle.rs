@@ -1,6 +1,7 @@
 //! Starting, promoting and stopping PostgreSQL, and sealing a standby.
 
 pub(crate) mod analyze;
+pub(crate) mod catalog_lock;
 pub(crate) mod pending_logins;
 pub(crate) mod preallocated_wal;
 pub(crate) mod prewarm;

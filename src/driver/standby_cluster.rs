@@ -206,7 +206,7 @@ impl PgDatabase {
             let process = &mut self.state.lock_unpoisoned().process;
             process.replay.lock = process.replay.lock.take().or(lock);
             // WAL that the source has removed comes from the repositories.
-            (process.following, process.only_sealed) = (None, false);
+            (process.following, process.only_sealed, process.last_seal) = (None, false, None);
             process.known_status.answered
         };
         let Some(plan) = plan.filter(|_| has_answered) else { return Ok(None) };

@@ -12,7 +12,7 @@ pub mod proc_stats;
 pub mod replaced_binaries;
 pub mod server_log;
 pub mod shared_memory;
-mod signals;
+pub mod signals;
 pub mod sockets;
 pub mod start;
 mod supervisor;

@@ -10,6 +10,7 @@ pub mod database_copy;
 pub mod decoder;
 pub mod last_commit;
 pub mod layout;
+pub mod local_end;
 pub mod logical_changes;
 pub mod preallocated;
 pub mod reader;

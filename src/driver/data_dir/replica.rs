@@ -152,15 +152,23 @@ impl PgDatabase {
         self.running()?;
         self.ensure_on_lineage(duty).await?;
         Box::pin(self.ensure_no_abandoned_record(duty)).await?;
-        self.state.lock_unpoisoned().process.only_sealed = false;
+        let is_locked = self.is_locked_out();
+        {
+            let process = &mut self.state.lock_unpoisoned().process;
+            (process.only_sealed, process.last_seal) = (false, None);
+        }
         let eager = self.standby_role(duty, true).await?;
         let steady = eager.clone().without_fast_retry();
         let files = self.config_files_in_effect(eager, self.standby_sync(), spec).await?;
         let steady_files = self.config_files_in_effect(steady, self.standby_sync(), spec).await?;
-        let mut session = self.take_worker_session();
-        self.reconfigure(&mut session, &files).await?;
-        await_standby_settings(&mut session, duty.epoch).await?;
-        self.worker_session.put(session);
+        if is_locked {
+            Box::pin(self.reconfigure_without_sql(&files)).await?;
+        } else {
+            let mut session = self.take_worker_session();
+            self.reconfigure(&mut session, &files).await?;
+            await_standby_settings(&mut session, duty.epoch).await?;
+            self.worker_session.put(session);
+        }
         let mut memory = self.state.lock_unpoisoned();
         memory.process.following = Some(FollowProgress::new(duty.streams_from().1, awake()));
         memory.process.conf_once_streaming = Some(steady_files);
@@ -173,12 +181,14 @@ impl PgDatabase {
         let (dir, lineage) = (wal.clone(), duty.lineage.clone());
         let found = blocking(move || AbandonedRecord::find(&dir, &lineage, bytes)).await?;
         let Some(record) = found.map_err(error::file)? else { return Ok(()) };
-        let mut session = self.take_worker_session();
-        let status = session.standby_status().await.map_err(error::sql)?;
-        self.worker_session.put(session);
-        // A WAL receiver might write the same page.
-        if status.has_receiver || !is_sealed(&status) {
-            return Err(Error::AbandonedRecord);
+        if !self.is_locked_out() {
+            let mut session = self.take_worker_session();
+            let status = session.standby_status().await.map_err(error::sql)?;
+            self.worker_session.put(session);
+            // A WAL receiver might write the same page.
+            if status.has_receiver || !is_sealed(&status) {
+                return Err(Error::AbandonedRecord);
+            }
         }
         self.terminate_abandoned_record(duty, bytes).await?;
         // The startup process rereads pg_wal after it has learned of a timeline, and before it streams it.

@@ -26,8 +26,7 @@ impl PgDatabase {
             Error::Failed(format!("could not check for unfinished logins: {e}"))
         };
         let work = async {
-            let unknown = || Error::NotReady("the postmaster's PID is unknown".to_owned());
-            let postmaster = self.postmaster_pid().await.ok_or_else(unknown)?;
+            let postmaster = self.known_postmaster().await?;
             let list = move || PendingLogins::list(postmaster, scope);
             let mut pending = blocking(list).await?.map_err(failed)?;
             let (started, mut has_warned) = (Instant::now(), false);

@@ -331,6 +331,8 @@ impl PgDatabase {
             // Only a wait event shows that a sealed standby has replayed all its WAL.
             arguments.extend(["-c", "track_activities=on"].map(str::to_owned));
         }
+        // While a catalog lock blocks all logins, only their titles tell that from a hung server.
+        arguments.extend(["-c", "update_process_title=on"].map(str::to_owned));
         let settings = &self.settings;
         let client =
             GuardClient::spawn(&settings.guard_program, &settings.guard_dir, SPAWN_TIMEOUT)

@@ -31,10 +31,27 @@ impl PgDatabase {
         sync: &SyncConfig,
         spec: &ClusterSpec,
     ) -> Result<Lineage> {
+        if !(self.is_locked_out() && self.awaits_replayed_lock().await) {
+            // A seal can use an open session, but a promotion needs a new one.
+            match Box::pin(self.promote_with_sql(epoch, sync, spec)).await {
+                Err(_) if self.awaits_replayed_lock().await => {}
+                outcome => return outcome,
+            }
+        }
+        Box::pin(self.promote_without_sql(epoch, sync, spec)).await?;
+        Box::pin(self.promote_with_sql(epoch, sync, spec)).await
+    }
+
+    async fn promote_with_sql(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        spec: &ClusterSpec,
+    ) -> Result<Lineage> {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
         Box::pin(self.prepare_unlogged_tables(&mut session)).await?;
-        let is_stale = Box::pin(self.block_subscriptions(&mut session)).await?;
+        let is_stale = Box::pin(self.block_subscriptions(Some(&mut session))).await?;
         let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
         if has_copies || syncs_slots(self.binaries.major(), &spec.parameters) {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;

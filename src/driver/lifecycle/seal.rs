@@ -17,6 +17,7 @@ use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{Epoch, Lsn, Timeline};
 use tracing::warn;
 
+use super::catalog_lock::LastSeal;
 use crate::error::{self, Result};
 use crate::parameters::conf::ReplicationRole;
 use crate::server::{PgServer, StepDriver};
@@ -47,11 +48,19 @@ impl PgDatabase {
             warn!(reason, "could not stop streaming for the failover");
             return Err(Error::NotReady(reason.to_owned()));
         }
-        let position = sealed?;
-        self.state.lock_unpoisoned().process.following = None;
+        // Any other server is restarted sealed after repeated timeouts.
+        let only_sealed = self.state.lock_unpoisoned().process.only_sealed;
+        let is_locked = sealed.is_err() && only_sealed && self.awaits_replayed_lock().await;
+        let position = if is_locked { Box::pin(self.seal_without_sql()).await? } else { sealed? };
+        {
+            let process = &mut self.state.lock_unpoisoned().process;
+            process.following = None;
+            process.last_seal =
+                Some(LastSeal { timeline: position.wal_epoch.timeline(), is_locked });
+        }
         // A restart would lose the evidence, so the worker has to record it first. Such a member is
         // not promoted.
-        if !self.state.lock_unpoisoned().process.only_sealed && position.unreadable.is_none() {
+        if !only_sealed && position.unreadable.is_none() {
             self.ensure_no_partial_timeline_switch(position.wal_epoch.timeline()).await?;
         }
         Ok(position)

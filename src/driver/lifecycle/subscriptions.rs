@@ -10,7 +10,6 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::auth::internal_roles::install_plpgsql_sql;
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::data_dir::subscription_block::{self, LIBRARY_PATH};
-use quorate_postgres::process::start;
 use quorate_postgres::sql::connection::Error;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt as _;
@@ -56,9 +55,7 @@ impl PgDatabase {
         if !(may_have_any && is_stale) {
             return Ok(Vec::new());
         }
-        let layout = &self.settings.layout;
-        let path = start::configured_value(&self.binaries, &self.user, layout, LIBRARY_PATH);
-        let path = subscription_block::library_path(&path.await.map_err(error::start)?);
+        let path = subscription_block::library_path(&self.configured_value(LIBRARY_PATH).await?);
         Ok(vec!["-c".to_owned(), format!("{LIBRARY_PATH}={path}")])
     }
 
@@ -83,12 +80,25 @@ impl PgDatabase {
         self.settings_writes.write(unblock).await?.map_err(error::file)
     }
 
+    /// Returns the server's value, or without a session that of its files.
+    async fn setting_of(&self, session: Option<&mut SqlSession>, name: &str) -> Result<String> {
+        match session {
+            Some(session) => {
+                Ok(session.setting(name).await.map_err(error::sql)?.unwrap_or_default())
+            }
+            None => self.configured_value(name).await,
+        }
+    }
+
     /// Keeps the subscriptions from starting at the promotion. Returns whether they are stale.
-    pub(crate) async fn block_subscriptions(&self, session: &mut SqlSession) -> Result<bool> {
+    pub(crate) async fn block_subscriptions(
+        &self,
+        mut session: Option<&mut SqlSession>,
+    ) -> Result<bool> {
         let (may_have_any, is_stale) = self.inspect_subscriptions().await?;
         self.state.lock_unpoisoned().process.had_no_subscriptions = !may_have_any;
         if may_have_any {
-            let path = session.setting(LIBRARY_PATH).await.map_err(error::sql)?.unwrap_or_default();
+            let path = self.setting_of(session.as_deref_mut(), LIBRARY_PATH).await?;
             let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
             let block = move || subscription_block::install(&pgdata, &path, &user);
             self.settings_writes.write(block).await?.map_err(error::file)?;
@@ -97,15 +107,16 @@ impl PgDatabase {
             return Ok(false);
         }
         // The commands have checked the cluster configuration, but the data has files of its own.
-        let preloaded = session.setting(SHARED_SETTING).await.map_err(error::sql)?;
-        check_for_older_data(&[(SHARED_SETTING.to_owned(), preloaded.unwrap_or_default())].into())
-            .map_err(|problem| {
+        let preloaded = self.setting_of(session, SHARED_SETTING).await?;
+        check_for_older_data(&[(SHARED_SETTING.to_owned(), preloaded)].into()).map_err(
+            |problem| {
                 driver::Error::Failed(format!(
                     "{}; remove it from the cluster configuration, postgresql.auto.conf and \
                      postgresql.base.conf",
                     problem.without_hint()
                 ))
-            })?;
+            },
+        )?;
         Ok(true)
     }
 

@@ -1,4 +1,4 @@
-//! Signals the postmaster's children, which can exit at any time.
+//! Signals the postmaster and its children, which can exit at any time.
 
 use std::io;
 
@@ -13,4 +13,14 @@ pub(super) fn terminate(pid: i32) -> io::Result<bool> {
         Err(Errno::ESRCH) => Ok(false),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Has the postmaster read its configuration files again.
+pub fn reload(postmaster: i32) -> io::Result<()> {
+    Ok(kill(Pid::from_raw(postmaster), Signal::SIGHUP)?)
+}
+
+/// Has the postmaster look for the file `promote`, as `pg_ctl promote` does.
+pub fn check_promotion(postmaster: i32) -> io::Result<()> {
+    Ok(kill(Pid::from_raw(postmaster), Signal::SIGUSR1)?)
 }

@@ -127,6 +127,11 @@ impl PageHeader<'_> {
         field(self.0, 2).is_some_and(|flags| u16::from_ne_bytes(flags) & flag != 0)
     }
 
+    /// Whether `xlp_info` has no bit outside `XLP_ALL_FLAGS`.
+    pub(super) fn has_valid_flags(self) -> bool {
+        !self.has_flag(!0x000F)
+    }
+
     /// `xlp_tli`: the timeline on which the page was begun.
     pub(super) fn timeline(self) -> Option<u32> {
         word(self.0, 4)

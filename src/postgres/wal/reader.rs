@@ -64,7 +64,7 @@ pub fn replayed_record(
     Some(ReplayedRecord { start: record.lsn, end, header: field(&record.bytes, 0)? })
 }
 
-fn open_segment(path: &Path) -> io::Result<File> {
+pub(super) fn open_segment(path: &Path) -> io::Result<File> {
     // PostgreSQL's user controls the path, and could make it a FIFO.
     fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path)
 }
@@ -126,6 +126,10 @@ impl<'a> WalReader<'a> {
             }
         }
         Ok(None)
+    }
+
+    pub(super) fn page(&mut self, address: u64) -> Result<&[u8], Error> {
+        self.load_page(address).map(|()| &self.page[..])
     }
 
     fn load_page(&mut self, address: u64) -> Result<(), Error> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::{
     APP_USER, Cluster, Conn, CpuQuota, HEAL_TIMEOUT, HangingDisk, Mode, Node, Options,
-    STEP_TIMEOUT, SupervisedClient, poll_until,
+    STEP_TIMEOUT, SupervisedClient, poll_until, until,
 };
 
 /// Returns the history entries that contain `what`.
@@ -101,6 +101,63 @@ async fn a_catalog_lock_causes_no_failover() {
     tokio::time::sleep(Duration::from_secs(33)).await;
     conn.must("COMMIT").await;
     assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch());
+}
+
+/// Takes a lock that blocks all logins on the primary and on its standbys, for as long as the
+/// returned session lasts.
+async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Conn {
+    let primary = cluster.primary().await;
+    let conn = cluster.superuser(primary.index).await;
+    let flusher = cluster.superuser(primary.index).await;
+    // A commit waits for a standby, and the second run needs no catalog.
+    let flush = "SELECT pg_logical_emit_message(true, 'test', '')";
+    flusher.must(flush).await;
+    let mut watchers = Vec::new();
+    for standby in cluster.standbys().await {
+        let watcher = cluster.superuser(standby.index).await;
+        watcher.must("SELECT pg_last_wal_replay_lsn() >= '0/0'").await;
+        watchers.push(watcher);
+    }
+    conn.must(&format!("BEGIN; LOCK {catalog}")).await;
+    let lsn = flusher.must(flush).await;
+    for watcher in watchers {
+        until("the standby has replayed the lock", STEP_TIMEOUT, || async {
+            let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
+            (watcher.must(&sql).await == "t").then_some(())
+        })
+        .await;
+    }
+    conn
+}
+
+/// A standby keeps the locks of an unfinished transaction until it is promoted. So does a crashed
+/// primary, which restarts as a standby.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catalog_lock_does_not_outlast_its_primary() {
+    let cluster = Cluster::start("lost_catalog_lock", &Options::default()).await;
+    let since = Instant::now();
+    let writers = vec![cluster.writer(Mode::Fresh)];
+    for (catalog, loses_all) in [("pg_authid", false), ("pg_class", true)] {
+        eprintln!("-- {catalog} is locked");
+        cluster.wait_for_rows(10).await;
+        let epoch = cluster.wait_healthy().await.epoch();
+        let primary = cluster.primary().await;
+        let _lock = lock_catalog(&cluster, catalog).await;
+        let others = cluster.nodes.iter().filter(|node| loses_all && node.index != primary.index);
+        let lost: Vec<_> = others.chain([primary]).collect();
+        for node in &lost {
+            node.kill_everything().await;
+        }
+        if loses_all {
+            lost.iter().for_each(|node| node.start());
+        }
+        cluster.wait_for_new_epoch(epoch).await;
+        cluster.wait_for_rows(10).await;
+        if !loses_all {
+            primary.start();
+        }
+    }
+    cluster.verify_rows(writers, since).await;
 }
 
 /// Problems of a server that still serves its clients are reported, but cause no failover.

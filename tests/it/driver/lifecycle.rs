@@ -1,12 +1,14 @@
 //! Tests the lifecycle of two members: initialization, clone, switchover, crash and rewind.
 
+use std::time::Duration;
+
 use quorate_agent::driver::{
     DataStorage, ExitProof, Maintenance, Monitoring, PrimaryRole, ProcessControl, RewindOutcome,
     RunRole, RunState, ServerStatus, StandbyRole,
 };
 use quorate_domain::member::health::{HealthProbe, HealthProbeResult, ProcessActivity};
 use quorate_domain::state::observation::{DataDirState, Fencing};
-use quorate_types::Epoch;
+use quorate_types::{BootTime, Epoch};
 
 use super::harness::*;
 
@@ -138,7 +140,7 @@ async fn driver_reattaches_to_a_running_server() {
     let role = RunRole::Primary { epoch: Epoch(2), promoted: None, writes_open: true };
     let run = RunState { guard: guard.clone(), role, ready: true };
     a.db.save_run(&run).await.unwrap();
-    let at = quorate_host::clock::boot_now().plus(std::time::Duration::from_secs(900));
+    let at = quorate_host::clock::boot_now().plus(Duration::from_secs(900));
     a.db.arm(&guard, at).await.unwrap();
     let started = a.session().primary_status().await.unwrap().postmaster_start_us;
     let settings = a.settings.clone();
@@ -201,4 +203,60 @@ async fn member_is_sealed_with_track_activities_off() {
     a.start_sealed(3).await;
     assert_eq!(a.seal(3).await.wal_epoch, Epoch(2));
     assert_eq!(a.value("current_setting('track_activities')").await, "on");
+}
+
+/// A primary would otherwise count as hung, and be killed while it holds the lock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocked_login_is_noticed_with_update_process_title_off() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    for scope in ["SYSTEM", "ROLE ALL"] {
+        a.session().query(&format!("ALTER {scope} SET update_process_title = off")).await.unwrap();
+    }
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+    let guard = a.start_sealed(3).await;
+    a.seal(3).await;
+    a.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
+
+    let mut session = a.session();
+    session.query("BEGIN").await.unwrap();
+    session.query("LOCK TABLE pg_authid IN ACCESS EXCLUSIVE MODE").await.unwrap();
+    let result = a.db.probe(HealthProbe::New, Duration::from_secs(1)).await;
+    assert!(!matches!(result, HealthProbeResult::Ok { .. }), "{result:?}");
+    eventually("the blocked login is noticed", || async {
+        a.db.vitals(Some(BootTime::default())).await.has_lock_waiter.then_some(())
+    })
+    .await;
+    session.query("ROLLBACK").await.unwrap();
+}
+
+/// The promotion shows where PostgreSQL itself ends the WAL.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_crashed_with_a_catalog_lock_is_promoted_again() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.session().query("CREATE TABLE public.rounds (epoch int)").await.unwrap();
+    for (epoch, catalog) in [(3, "pg_authid"), (5, "pg_class")] {
+        let (mut locker, mut writer) = (a.session(), a.session());
+        let insert = format!("INSERT INTO public.rounds VALUES ({epoch})");
+        writer.query(&insert).await.unwrap();
+        locker.query("BEGIN").await.unwrap();
+        locker.query(&format!("LOCK {catalog}")).await.unwrap();
+        // This flushes the lock's record.
+        writer.query(&insert).await.unwrap();
+        a.db.kill().await.unwrap();
+        a.prove_stopped().await;
+
+        let guard = a.start_sealed(epoch).await;
+        let end = a.seal(epoch).await;
+        assert_eq!(end.unreadable, None);
+        let lineage = a.promote_and_open(&guard, epoch, &sync_config(epoch, &[])).await;
+        assert_eq!(
+            lineage.last().map(|last| (last.epoch, last.start)),
+            Some((Epoch(epoch), end.lsn))
+        );
+        let rows = format!("SELECT FROM public.rounds WHERE epoch = {epoch}");
+        assert_eq!(a.session().query(&rows).await.unwrap().len(), 2);
+    }
 }

@@ -10,6 +10,7 @@ use quorate_postgres::process::os_user::Command;
 use quorate_postgres::tools::controldata::{self, ControlData};
 use quorate_postgres::wal::decoder::WalDecoder;
 use quorate_postgres::wal::layout::{self, PAGE_BYTES, page_start};
+use quorate_postgres::wal::local_end::LocalWal;
 use quorate_postgres::wal::reader::WalReader;
 use quorate_postgres::wal::record::Record;
 use quorate_postgres::wal::tail::{WalTail, find_damage};
@@ -173,6 +174,22 @@ fn check_damage(wal: &WalFixture<'_>, records: &[Record]) {
     }
 }
 
+fn check_local_end(wal: &WalFixture<'_>, records: &[Record]) {
+    let (dir, segment_bytes) = (&wal.wal_dir(), wal.segment_bytes);
+    let checkpoint = (records[0].lsn, Timeline(1));
+    let local = LocalWal { dir, segment_bytes, checkpoint, history: None };
+    let end = records.last().unwrap().end;
+    let last = end.0 / segment_bytes;
+    for reached in checkpoint.0.0 / segment_bytes..=last + 1 {
+        assert_eq!(local.find_end(reached).unwrap(), (reached >= last).then_some(end), "{reached}");
+    }
+    // The magic number, the flags and the timeline.
+    for offset in [1, 2, 4] {
+        let found = wal.with_damage(page_start(end.0 - 1) + offset, || local.find_end(last));
+        assert!(found.is_err(), "{offset}: {found:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn decoder_agrees_with_pg_waldump() {
     let env = &PgEnv::new().await;
@@ -197,6 +214,7 @@ async fn decoder_agrees_with_pg_waldump() {
         );
         check_partial_reads(&wal, &records);
         check_damage(&wal, &records);
+        check_local_end(&wal, &records);
 
         let control = wal.control().await;
         assert_eq!(

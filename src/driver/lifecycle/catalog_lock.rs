@@ -1,0 +1,174 @@
+//! Seals, promotes and redirects a standby on which a catalog lock blocks every login.
+//!
+//! A standby replays exclusive locks. If the primary fails during `VACUUM FULL` of a catalog, only a
+//! promotion, or WAL from a new primary, releases them. These steps use files and signals instead of
+//! SQL, and are taken only after the usual ones have failed on a lock.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_agent::driver::{Error, SealedWalEnd};
+use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::auth::login_fallback::AGENT_ROLE;
+use quorate_postgres::files;
+use quorate_postgres::process::pending_logins::{LoginScope, PendingLogins};
+use quorate_postgres::process::{signals, start, titles};
+use quorate_postgres::sql::ping;
+use quorate_postgres::tools::controldata;
+use quorate_postgres::wal::local_end::LocalWal;
+use quorate_postgres::wal::{newest_timeline_at, timeline_history};
+use quorate_types::lock::MutexExt;
+use quorate_types::{Epoch, Timeline};
+use tracing::warn;
+
+use super::seal::lineage;
+use crate::error::{self, Result};
+use crate::parameters::conf::{ConfigFiles, ReplicationRole, synchronous};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The latest seal of the running standby.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LastSeal {
+    pub timeline: Timeline,
+    /// Whether a catalog lock has kept the agent out.
+    pub is_locked: bool,
+}
+
+fn failed(error: impl ToString) -> Error {
+    Error::Failed(error.to_string())
+}
+
+impl PgDatabase {
+    /// Whether the running standby was sealed without SQL.
+    pub(crate) fn is_locked_out(&self) -> bool {
+        self.state.lock_unpoisoned().process.last_seal.is_some_and(|seal| seal.is_locked)
+    }
+
+    /// Checks whether the server is in recovery without a WAL receiver, and one of the agent's
+    /// sessions waits for a lock.
+    pub(super) async fn awaits_replayed_lock(&self) -> bool {
+        let Some(postmaster) = self.postmaster_pid().await else { return false };
+        let check = blocking(move || titles::awaits_replayed_lock(postmaster, AGENT_ROLE));
+        matches!(tokio::time::timeout(STATEMENT_TIMEOUT, check).await, Ok(Ok(Ok(true))))
+    }
+
+    pub(super) async fn known_postmaster(&self) -> Result<i32> {
+        let unknown = || Error::NotReady("the postmaster's PID is unknown".to_owned());
+        self.postmaster_pid().await.ok_or_else(unknown)
+    }
+
+    /// Determines the end of WAL of a server that was started sealed, so that its files are final.
+    pub(super) async fn seal_without_sql(&self) -> Result<SealedWalEnd> {
+        let (layout, postmaster) = (&self.settings.layout, self.known_postmaster().await?);
+        let control = controldata::read(&self.binaries, &self.user, &layout.pgdata).await;
+        let (control, wal) = (control.map_err(error::control)?, layout.wal_dir());
+        let read = move || {
+            let segment_bytes = control.segment_bytes;
+            let newest = timeline_history::newest(&wal).map_err(failed)?;
+            let history = newest.as_ref().filter(|newest| newest.timeline >= control.timeline);
+            let checkpoint = (control.checkpoint, control.timeline);
+            let local = LocalWal { dir: &wal, segment_bytes, checkpoint, history };
+            let reached = titles::replayed_segment(postmaster, segment_bytes);
+            let end = reached.map(|segment| local.find_end(segment.number)).transpose();
+            let end = end.map_err(failed)?.flatten();
+            let end = end.ok_or_else(|| Error::NotReady("replay has not finished".to_owned()))?;
+            let timeline = newest_timeline_at(&wal, end, segment_bytes).map_err(failed)?;
+            Result::Ok((timeline, end, timeline_history::read(&wal, timeline).map_err(failed)?))
+        };
+        let (timeline, lsn, history) = blocking(read).await??;
+        warn!(%lsn, "a catalog lock of the lost primary blocks all logins; read the end of WAL from pg_wal");
+        Ok(SealedWalEnd {
+            wal_epoch: timeline.epoch(),
+            lsn,
+            lineage: lineage(timeline, history.as_ref()),
+            unreadable: self.unreadable_wal(timeline, lsn, None).await?,
+            has_tail: true,
+            wal_time: None,
+        })
+    }
+
+    /// Like [`Self::reconfigure`]. On return, every new process has the settings.
+    pub(crate) async fn reconfigure_without_sql(&self, files: &ConfigFiles) -> Result<()> {
+        if let Some(name) = self.write_config_files(files).await?.first() {
+            return Err(failed(format!("could not reset {name}, which ALTER SYSTEM has set")));
+        }
+        // A reload ignores all files if one has a syntax error.
+        let name = "synchronous_standby_names";
+        let names = self.configured_value(name).await?;
+        if names != files.settings.synchronous.render() {
+            return Err(failed(format!("the configuration files set {name} to \"{names}\"")));
+        }
+        signals::reload(self.known_postmaster().await?).map_err(failed)?;
+        // Two pings span an iteration of the postmaster's loop.
+        for _ in 0..2 {
+            if !ping::is_accepting(&self.target(), STATEMENT_TIMEOUT).await {
+                return Err(Error::NotReady("the postmaster does not respond".to_owned()));
+            }
+        }
+        if files.settings.role.receives_wal() {
+            self.unblock_subscriptions().await?;
+        }
+        self.state.lock_unpoisoned().process.reload_due = false;
+        Ok(())
+    }
+
+    pub(super) async fn configured_value(&self, name: &str) -> Result<String> {
+        let value =
+            start::configured_value(&self.binaries, &self.user, &self.settings.layout, name);
+        value.await.map_err(error::start)
+    }
+
+    /// Ends recovery in the order of [`quorate_agent::steps::promote`], which the caller then repeats
+    /// on the primary. The caller must apply a timeout.
+    pub(super) async fn promote_without_sql(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        spec: &ClusterSpec,
+    ) -> Result<()> {
+        let seal = {
+            let process = &self.state.lock_unpoisoned().process;
+            // The restore of unlogged tables must keep clients out, which only a login can verify.
+            process.last_seal.filter(|_| process.unlogged_admission.is_none())
+        };
+        let seal = seal.ok_or_else(|| failed("a catalog lock blocks all logins"))?;
+        warn!(%epoch, "a catalog lock of the lost primary blocks all logins; promoting by signal");
+        let postmaster = self.known_postmaster().await?;
+        self.block_subscriptions(None).await?;
+        let role = ReplicationRole::Primary { epoch, read_only: true };
+        let names = synchronous(sync, &self.settings.keyring.names);
+        self.reconfigure_without_sql(&self.config_files_in_effect(role, names, spec).await?)
+            .await?;
+
+        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
+        let request = move || {
+            let (wal, wanted) = (layout.wal_dir(), epoch.timeline());
+            let filled = timeline_history::fill_history_gaps(&wal, seal.timeline, wanted, &user);
+            let filled = filled.map_err(failed)?;
+            // With no session listed, every connection counts as a login.
+            let mut all = PendingLogins::list(postmaster, LoginScope::All).map_err(failed)?;
+            all.update(&BTreeSet::new()).and_then(|()| all.terminate()).map_err(failed)?;
+            files::write_atomic(&layout.pgdata.join("promote"), b"", 0o600, &user)
+                .map_err(error::file)?;
+            signals::check_promotion(postmaster).map_err(failed)?;
+            Result::Ok(filled)
+        };
+        // A start waits for this queue and removes the request, so a canceled call promotes no later server.
+        let filled = self.settings_writes.write(request).await??;
+
+        let mut session = self.take_worker_session();
+        while !matches!(session.is_in_recovery().await, Ok(false)) {
+            // This wakes the WAL summarizer, for which a promotion waits.
+            signals::reload(postmaster).map_err(failed)?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if !filled.is_empty() {
+            self.queue_history_files(&mut session, filled).await;
+        }
+        self.worker_session.put(session);
+        Ok(())
+    }
+}
