@@ -83,7 +83,8 @@ def assert_needs_scram(host, follow):
 
 def assert_imported(host):
     assert sql(host, "SELECT current_setting('work_mem') || current_setting('shop.region')") == ["17MBeu"]
-    assert sql(host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'") == ["{leaver}"]
+    rejected = sql(host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'")
+    assert rejected == ["{quorate_agent}", "{leaver}"]
 
 
 def print_steps(host):
