@@ -472,7 +472,8 @@ mod tests {
     }
 
     async fn is_foreign(repositories: &Repositories, wal: &Path, flushed: u64) -> bool {
-        foreign_timeline(repositories, wal, 1, flushed).await.is_some()
+        let foreign = foreign_timeline(repositories, wal, 1, flushed).await;
+        foreign.inspect(|found| assert_eq!(*found, Timeline(1))).is_some()
     }
 
     #[tokio::test]

@@ -95,9 +95,15 @@ async fn new_cluster_has_expected_settings_slots_and_permissions() {
         let hba = fs::read_to_string(node.data_dir().join("pg_hba.conf")).expect("pg_hba.conf");
         let rules: Vec<&str> = hba.lines().filter(|l| !l.starts_with('#')).collect();
         // Only the agent logs in without a password, by peer authentication.
-        let by_password = |r: &&str| r.ends_with("scram-sha-256") || r.ends_with(" reject");
+        let by_password = |r: &&str| r.ends_with("scram-sha-256");
         let others: Vec<&&str> = rules.iter().filter(|r| !by_password(r)).collect();
-        assert_eq!(others, [&"local all \"quorate_agent\" peer map=quorate"]);
+        assert_eq!(
+            others,
+            [
+                &"local all \"quorate_agent\" peer map=quorate",
+                &"host all \"quorate_agent\" all reject"
+            ]
+        );
         assert_eq!(mode(&node.data_dir()), 0o700);
         assert!(
             node.postgres_log().contains("database system is ready to accept"),

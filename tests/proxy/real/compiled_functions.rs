@@ -1,5 +1,5 @@
-//! With the server library, a PL/pgSQL function behaves as on a new backend, whoever has called it
-//! before. These are the cases that the proxy cannot foresee.
+//! With the server library, a PL/pgSQL function behaves as on a new backend, regardless of earlier
+//! clients' calls. These are the cases that the proxy cannot foresee.
 
 use std::collections::BTreeSet;
 
