@@ -3,6 +3,7 @@
 //! `strike` starts a fault on a node and returns a handle that ends it. `plan` generates a schedule
 //! of faults from a seed.
 
+mod catalog_lock;
 mod degraded;
 mod inject;
 mod plan;
@@ -10,6 +11,7 @@ mod promotion;
 mod replay;
 pub mod witnesses;
 
+pub use catalog_lock::lock_catalog;
 pub use inject::{ActiveFault, inject};
 pub use plan::{Step, Target, Xorshift, plan};
 pub use promotion::{FailingPromotion, install_promotion_hook};

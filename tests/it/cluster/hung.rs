@@ -3,9 +3,10 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quorate_harness::nemesis::lock_catalog;
 use quorate_harness::{
     APP_USER, Cluster, Conn, CpuQuota, HEAL_TIMEOUT, HangingDisk, Mode, Node, Options,
-    STEP_TIMEOUT, SupervisedClient, poll_until, until,
+    STEP_TIMEOUT, SupervisedClient, poll_until,
 };
 
 /// Returns the history entries that contain `what`.
@@ -103,33 +104,6 @@ async fn a_catalog_lock_causes_no_failover() {
     assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch());
 }
 
-/// Takes a lock that blocks all logins on the primary and on its standbys, for as long as the
-/// returned session lasts.
-async fn lock_catalog(cluster: &Cluster, catalog: &str) -> Conn {
-    let primary = cluster.primary().await;
-    let conn = cluster.superuser(primary.index).await;
-    let flusher = cluster.superuser(primary.index).await;
-    // A commit waits for a standby, and the second run needs no catalog.
-    let flush = "SELECT pg_logical_emit_message(true, 'test', '')";
-    flusher.must(flush).await;
-    let mut watchers = Vec::new();
-    for standby in cluster.standbys().await {
-        let watcher = cluster.superuser(standby.index).await;
-        watcher.must("SELECT pg_last_wal_replay_lsn() >= '0/0'").await;
-        watchers.push(watcher);
-    }
-    conn.must(&format!("BEGIN; LOCK {catalog}")).await;
-    let lsn = flusher.must(flush).await;
-    for watcher in watchers {
-        until("the standby has replayed the lock", STEP_TIMEOUT, || async {
-            let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'");
-            (watcher.must(&sql).await == "t").then_some(())
-        })
-        .await;
-    }
-    conn
-}
-
 /// A standby keeps the locks of an unfinished transaction until it is promoted. So does a crashed
 /// primary, which restarts as a standby.
 #[tokio::test(flavor = "multi_thread")]
@@ -142,7 +116,9 @@ async fn a_catalog_lock_does_not_outlast_its_primary() {
         cluster.wait_for_rows(10).await;
         let epoch = cluster.wait_healthy().await.epoch();
         let primary = cluster.primary().await;
-        let _lock = lock_catalog(&cluster, catalog).await;
+        let standbys = cluster.standbys().await;
+        let locked = lock_catalog(&cluster, primary, &standbys, catalog).await;
+        let _lock = locked.expect("lock the catalog");
         let others = cluster.nodes.iter().filter(|node| loses_all && node.index != primary.index);
         let lost: Vec<_> = others.chain([primary]).collect();
         for node in &lost {
