@@ -104,6 +104,7 @@ faults! {
     ConnectionsTaken: "clients exhaust all connection slots",
     SessionsEnded: "all sessions are terminated with pg_terminate_backend",
     TableLocked: "a session locks the table and stays idle",
+    CatalogLocked: "the primary is lost while it holds a catalog lock",
     ReplayConflict: "a report on a standby holds up replay",
     SlotsDropped: "all inactive replication slots are dropped manually",
     PromotedByHand: "a standby is promoted manually",

@@ -5,6 +5,9 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::{STEP_TIMEOUT, until};
 
+/// Catalogs that a new session needs for its login or its first query.
+pub(super) const CATALOGS: [&str; 3] = ["pg_authid", "pg_class", "pg_proc"];
+
 /// Locks `catalog` on `primary`, and waits until `standbys` have replayed the lock. The primary
 /// holds it for as long as the returned session lasts.
 pub async fn lock_catalog(
@@ -37,6 +40,19 @@ pub async fn lock_catalog(
         .await?;
     }
     Ok(conn)
+}
+
+/// Returns the standbys that stream from `primary`, or `None` if there are none or it is not the
+/// primary.
+pub(super) async fn streaming_standbys<'a>(
+    cluster: &'a Cluster,
+    primary: &Node,
+) -> Option<Vec<&'a Node>> {
+    let status = cluster.status().await?;
+    (status.primary()? == primary.member).then_some(())?;
+    let streaming = status.members().into_iter().filter(|m| m.role == "standby" && m.streaming);
+    let standbys: Vec<&Node> = streaming.map(|m| cluster.node_of(&m.name)).collect();
+    (!standbys.is_empty()).then_some(standbys)
 }
 
 /// Like [`Conn::must`], but returns the error, which an overlapping fault can cause.

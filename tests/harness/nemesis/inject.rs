@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use super::catalog_lock::{CATALOGS, lock_catalog, streaming_standbys};
 use super::{FailingPromotion, Fault, degraded, replay, witnesses};
 use crate::address::{API_PORT, SQL_PORT};
 use crate::client::{self, Conn};
@@ -29,6 +30,8 @@ pub struct ActiveFault {
     node: usize,
     /// Whether the daemon stays down until the fault ends.
     pub is_down: bool,
+    /// The variant that the seed chose, for the timeline.
+    pub detail: Option<String>,
     frozen: Vec<Proc>,
     programs: Vec<Child>,
     held: Vec<Conn>,
@@ -51,6 +54,7 @@ impl ActiveFault {
         ActiveFault {
             node: node.index,
             is_down: false,
+            detail: None,
             frozen: Vec::new(),
             programs: Vec::new(),
             held: Vec::new(),
@@ -283,6 +287,7 @@ pub async fn inject(
             let lock = "BEGIN; LOCK TABLE q_rows IN SHARE MODE";
             active.held.push(run_as_superuser(node, lock).await?);
         }
+        Fault::CatalogLocked => active = lose_primary_with_lock(cluster, node, choice).await?,
         Fault::SlotsDropped => {
             let all = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
                        WHERE NOT active";
@@ -428,6 +433,34 @@ async fn lose_synced_wal(cluster: &Cluster, choice: u64) -> Option<()> {
     }
     let _ = std::fs::remove_dir_all(&earlier);
     is_copied.then_some(())
+}
+
+/// Kills the primary's postmaster or its whole node, once the standbys that stream have replayed a
+/// catalog lock.
+async fn lose_primary_with_lock(
+    cluster: &Cluster,
+    primary: &Node,
+    choice: u64,
+) -> Option<ActiveFault> {
+    // The status can still name a primary that was just killed.
+    primary.find_tree()?;
+    let standbys = streaming_standbys(cluster, primary).await?;
+    let catalog = CATALOGS[(choice >> 1) as usize % CATALOGS.len()];
+    let lock = lock_catalog(cluster, primary, &standbys, catalog);
+    let session = tokio::time::timeout(ATTEMPT_TIMEOUT, lock).await.ok()?.ok()?;
+    let mut active = ActiveFault::new(primary);
+    // The session must outlast the server, or the standbys would replay its rollback.
+    active.held.push(session);
+    let loss = if choice & 1 == 0 {
+        signal(primary.find_tree(), &["postgres -D"], libc::SIGKILL)?;
+        Fault::PostmasterKilled
+    } else {
+        primary.kill_everything().await;
+        active.is_down = true;
+        Fault::PowerLost
+    };
+    active.detail = Some(format!("{catalog}, {}", loss.text()));
+    Some(active)
 }
 
 /// Spawns a task that toggles the node's link until aborted.

@@ -135,6 +135,7 @@ async fn run(record: &mut RunRecord<'_>, steps: &[nemesis::Step], disks: &[Optio
         let node = match step.fault {
             // Only the first node has a disk that supports faults.
             fault if fault.is_of_disk() => &cluster.nodes[0],
+            Fault::CatalogLocked => resolve_target(cluster, Target::Primary).await,
             _ => resolve_target(cluster, step.target).await,
         };
         let is_hung = active.iter().any(|(_, fault)| fault.is_hung && fault.node() == node.index);
@@ -143,11 +144,13 @@ async fn run(record: &mut RunRecord<'_>, steps: &[nemesis::Step], disks: &[Optio
             true => None,
             false => nemesis::inject(cluster, node, step.fault, step.choice, disks).await,
         };
-        if step.fault.is_destructive() {
+        // Taking a catalog lock waits for logins, which the previous one may still block.
+        if step.fault.is_destructive() || step.fault == Fault::CatalogLocked {
             delay += from.elapsed();
         }
-        let not = if injected.is_some() { "" } else { " (skipped)" };
-        record.log(&format!("{}: {}{not}", node.name, step.fault.text()));
+        let note = injected.as_ref().map_or(Some("skipped"), |fault| fault.detail.as_deref());
+        let note = note.map(|note| format!(" ({note})")).unwrap_or_default();
+        record.log(&format!("{}: {}{note}", node.name, step.fault.text()));
         record.unused_faults.retain(|fault| injected.is_none() || *fault != step.fault);
         let injected = injected.filter(ActiveFault::needs_cleanup);
         active.extend(injected.map(|fault| (Instant::now() + step.duration, fault)));
@@ -216,6 +219,8 @@ fn cluster_recovers_from_random_faults() {
             Fault::DiskLies | Fault::LargePacketsDropped => is_long,
             Fault::RepliesSlow | Fault::ReplicationBlocked | Fault::ControllerReverted => is_long,
             fault if fault.removes_a_witness() => is_long,
+            // Not every release can fail over while a catalog is locked.
+            Fault::CatalogLocked => is_long,
             // These faults would also affect tests running in parallel.
             Fault::ProcessorsBusy | Fault::DiskBusy => dir.is_some(),
             _ => true,
