@@ -1,3 +1,5 @@
 //! Unit tests that span several modules of the agent's reconciliation worker.
 
-pub(crate) mod forget;
+mod forget;
+mod mock;
+mod promotion;

@@ -119,13 +119,16 @@ async fn a_catalog_lock_does_not_outlast_its_primary() {
         let standbys = cluster.standbys().await;
         let locked = lock_catalog(&cluster, primary, &standbys, catalog).await;
         let _lock = locked.expect("lock the catalog");
-        let others = cluster.nodes.iter().filter(|node| loses_all && node.index != primary.index);
-        let lost: Vec<_> = others.chain([primary]).collect();
-        for node in &lost {
-            node.kill_everything().await;
-        }
         if loses_all {
-            lost.iter().for_each(|node| node.start());
+            for node in standbys.iter().chain([&primary]) {
+                node.kill_everything().await;
+            }
+            cluster.nodes.iter().for_each(Node::start);
+        } else {
+            // Only the other standby's agent keeps a session.
+            standbys[0].kill_daemon().await;
+            primary.kill_everything().await;
+            standbys[0].start();
         }
         cluster.wait_for_new_epoch(epoch).await;
         cluster.wait_for_rows(10).await;
