@@ -4,9 +4,11 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::logical_slots::{consumer_check, wal_gap};
 use quorate_domain::member::promotion::{announced_lineage, can_restart_later};
 use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::observation::ConfirmedSync;
@@ -51,7 +53,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     pub(super) async fn accept_epoch(&mut self, epoch: Epoch) -> Result<(), Error> {
-        self.update_record(|r| r.accept(epoch)).await?;
+        // The grant relies on this WAL. If the promotion drops some, the next seal notices that too.
+        let sealed = match &self.shared.lock().process {
+            ProcessState::Sealed { position: Some(own), .. } => {
+                own.lineage.last().and_then(|last| DurableLsn::new(last.epoch, last.start, own.lsn))
+            }
+            _ => None,
+        };
+        self.update_record(|r| {
+            r.accept(epoch);
+            r.reached = sealed.or(r.reached);
+        })
+        .await?;
         let Some(guard) = self.guard() else {
             return Err(Error::NotReady("PostgreSQL has exited".to_owned()));
         };
@@ -102,6 +115,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let work = self.shared.database.promote(epoch, sync, &state.spec);
         let deadline = state.promotion_deadline(self.shared.lock().epoch_memory.unlogged_epoch);
         let lineage = self.with_timeout("promotion", deadline, work).await?;
+        self.check_fork(&lineage)?;
         // After a restart of the agent, only the cluster's state has the announcement.
         let is_recorded = state.lineage.last().is_some_and(|last| last.epoch == epoch);
         let expected = announced.as_ref().or(is_recorded.then_some(&state.lineage));
@@ -119,6 +133,20 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         });
         self.shared.set_problem(problem_topic::PROMOTION, None);
         self.persist_run_state(role).await
+    }
+
+    /// Fails if the new timeline lacks WAL that the member had when it accepted the grant.
+    fn check_fork(&self, lineage: &Lineage) -> Result<(), Error> {
+        let reached = self.shared.lock().record.reached;
+        let Some((reached, new)) = reached.zip(lineage.last()) else { return Ok(()) };
+        // A reattached primary may have recorded WAL of the new timeline.
+        if reached.epoch == new.epoch || reached.is_contained_in(lineage, new.start) {
+            return Ok(());
+        }
+        Err(Error::Failed(format!(
+            "timeline {} starts at LSN {}, but the WAL had reached {} on timeline {}",
+            new.epoch, new.start, reached.lsn, reached.epoch
+        )))
     }
 
     pub(super) async fn confirm_sync(
