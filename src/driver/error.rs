@@ -15,6 +15,11 @@ use quorate_postgres::tools::{basebackup, controldata, initdb, rewind};
 
 pub(super) type Result<T> = std::result::Result<T, Error>;
 
+/// Builds the error for a definite failure.
+pub(super) fn failed(error: impl ToString) -> Error {
+    Error::Failed(error.to_string())
+}
+
 /// Builds the error for a step that timed out, whose outcome is unknown.
 pub(super) fn timed_out(what: impl Into<String>, after: Duration) -> Error {
     Error::TimedOut { what: what.into(), seconds: after.as_secs_f64().ceil() as u64 }

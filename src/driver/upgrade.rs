@@ -26,15 +26,11 @@ use quorate_postgres::upgrade::convert::ConversionOptions;
 use quorate_postgres::upgrade::paths::UpgradePaths;
 use quorate_types::SystemId;
 
-use crate::error::{self, Result};
+use crate::error::{self, Result, failed};
 use crate::{PgDatabase, blocking};
 pub(crate) use data_dirs::UpgradeState;
 pub(crate) use slots::UpgradeSlotState;
 pub use transfer::PackageRequest;
-
-pub(crate) fn failed(error: impl ToString) -> Error {
-    Error::Failed(error.to_string())
-}
 
 impl PgDatabase {
     /// Finds the binaries of a major version on this host. Unlike the member's own binaries, they

@@ -21,7 +21,7 @@ use quorate_postgres::wal::{tail, timeline_history};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use tracing::info;
 
-use crate::error::{self, Result};
+use crate::error::{self, Result, failed};
 use crate::parameters::hazards::copy_obstacle;
 use crate::{PgDatabase, blocking};
 
@@ -311,11 +311,6 @@ fn role_at_shutdown(state: DbState) -> LastRole {
         DbState::ShutDownInRecovery => LastRole::Standby,
         _ => LastRole::Unclear,
     }
-}
-
-#[allow(clippy::needless_pass_by_value)]
-fn failed(error: adopt::Error) -> Error {
-    Error::Failed(error.to_string())
 }
 
 /// Lists the steps that disable the distribution's autostart. Anything that cannot be disabled is

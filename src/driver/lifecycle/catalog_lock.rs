@@ -16,14 +16,14 @@ use quorate_postgres::process::pending_logins::{LoginScope, PendingLogins};
 use quorate_postgres::process::{signals, start, titles};
 use quorate_postgres::sql::ping;
 use quorate_postgres::tools::controldata;
-use quorate_postgres::wal::local_end::LocalWal;
+use quorate_postgres::wal::local_end::{LocalEnd, LocalWal};
 use quorate_postgres::wal::{newest_timeline_at, timeline_history};
 use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Timeline};
 use tracing::warn;
 
 use super::seal::lineage;
-use crate::error::{self, Result};
+use crate::error::{self, Result, failed};
 use crate::parameters::conf::{ConfigFiles, ReplicationRole, synchronous};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
@@ -35,10 +35,6 @@ pub(crate) struct LastSeal {
     pub timeline: Timeline,
     /// Whether a catalog lock has kept the agent out.
     pub is_locked: bool,
-}
-
-fn failed(error: impl ToString) -> Error {
-    Error::Failed(error.to_string())
 }
 
 impl PgDatabase {
@@ -60,31 +56,45 @@ impl PgDatabase {
         self.postmaster_pid().await.ok_or_else(unknown)
     }
 
-    /// Determines the end of WAL of a server that was started sealed, so that its files are final.
-    pub(super) async fn seal_without_sql(&self) -> Result<SealedWalEnd> {
+    /// Reads from `pg_wal` where replay has stopped.
+    async fn read_local_end(&self) -> Result<(LocalEnd, u64)> {
         let (layout, postmaster) = (&self.settings.layout, self.known_postmaster().await?);
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata).await;
         let (control, wal) = (control.map_err(error::control)?, layout.wal_dir());
         let read = move || {
-            let segment_bytes = control.segment_bytes;
+            let (system_id, segment_bytes) = (control.system_id, control.segment_bytes);
             let newest = timeline_history::newest(&wal).map_err(failed)?;
             let history = newest.as_ref().filter(|newest| newest.timeline >= control.timeline);
             let checkpoint = (control.checkpoint, control.timeline);
-            let local = LocalWal { dir: &wal, segment_bytes, checkpoint, history };
+            let local = LocalWal { dir: &wal, system_id, segment_bytes, checkpoint, history };
             let reached = titles::replayed_segment(postmaster, segment_bytes);
             let end = reached.map(|segment| local.find_end(segment.number)).transpose();
             let end = end.map_err(failed)?.flatten();
             let end = end.ok_or_else(|| Error::NotReady("replay has not finished".to_owned()))?;
-            let timeline = newest_timeline_at(&wal, end, segment_bytes).map_err(failed)?;
-            Result::Ok((timeline, end, timeline_history::read(&wal, timeline).map_err(failed)?))
+            Result::Ok((end, segment_bytes))
         };
-        let (timeline, lsn, history) = blocking(read).await??;
+        blocking(read).await?
+    }
+
+    /// Determines the end of WAL of a server that was started sealed, so that its files are final.
+    pub(super) async fn seal_without_sql(&self) -> Result<SealedWalEnd> {
+        let (LocalEnd { lsn, damaged_page }, segment_bytes) = self.read_local_end().await?;
+        let wal = self.settings.layout.wal_dir();
+        let read = move || {
+            let timeline = newest_timeline_at(&wal, lsn, segment_bytes).map_err(failed)?;
+            Result::Ok((timeline, timeline_history::read(&wal, timeline).map_err(failed)?))
+        };
+        let (timeline, history) = blocking(read).await??;
         warn!(%lsn, "a catalog lock of the lost primary blocks all logins; read the end of WAL from pg_wal");
+        let unreadable = match damaged_page {
+            Some(page) => Some(format!("a page with a damaged header follows at {page}")),
+            None => self.unreadable_wal(timeline, lsn, None).await?,
+        };
         Ok(SealedWalEnd {
             wal_epoch: timeline.epoch(),
             lsn,
             lineage: lineage(timeline, history.as_ref()),
-            unreadable: self.unreadable_wal(timeline, lsn, None).await?,
+            unreadable,
             has_tail: true,
             wal_time: None,
         })

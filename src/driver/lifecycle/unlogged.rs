@@ -18,8 +18,7 @@ use quorate_postgres::tools::controldata::ControlData;
 use quorate_types::lock::MutexExt;
 use tracing::warn;
 
-use crate::error::{self, Result, timed_out};
-use crate::upgrade::failed;
+use crate::error::{self, Result, failed, timed_out};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -127,9 +127,10 @@ impl PageHeader<'_> {
         field(self.0, 2).is_some_and(|flags| u16::from_ne_bytes(flags) & flag != 0)
     }
 
-    /// Whether `xlp_info` has no bit outside `XLP_ALL_FLAGS`.
+    /// Whether `xlp_info` has no bit outside `XLP_ALL_FLAGS`, and announces no empty continuation.
     pub(super) fn has_valid_flags(self) -> bool {
         !self.has_flag(!0x000F)
+            && self.has_flag(XLP_FIRST_IS_CONTRECORD) == (self.continued_bytes() > 0)
     }
 
     /// `xlp_tli`: the timeline on which the page was begun.
@@ -155,6 +156,11 @@ impl PageHeader<'_> {
 
     pub(super) fn size(self) -> u64 {
         if self.has_flag(XLP_LONG_HEADER) { FIRST_HEADER_BYTES } else { PAGE_HEADER_BYTES }
+    }
+
+    /// `xlp_sysid`, which only a segment's first page has.
+    pub(super) fn system_id(self) -> Option<u64> {
+        field(self.0, 24).filter(|_| self.has_flag(XLP_LONG_HEADER)).map(u64::from_ne_bytes)
     }
 
     /// `xlp_xlog_blcksz`, which only a segment's first page has. `None` for an impossible value.

@@ -10,7 +10,7 @@ use quorate_postgres::process::os_user::Command;
 use quorate_postgres::tools::controldata::{self, ControlData};
 use quorate_postgres::wal::decoder::WalDecoder;
 use quorate_postgres::wal::layout::{self, PAGE_BYTES, page_start};
-use quorate_postgres::wal::local_end::LocalWal;
+use quorate_postgres::wal::local_end::{LocalEnd, LocalWal};
 use quorate_postgres::wal::reader::WalReader;
 use quorate_postgres::wal::record::Record;
 use quorate_postgres::wal::tail::{WalTail, find_damage};
@@ -174,19 +174,23 @@ fn check_damage(wal: &WalFixture<'_>, records: &[Record]) {
     }
 }
 
-fn check_local_end(wal: &WalFixture<'_>, records: &[Record]) {
+async fn check_local_end(wal: &WalFixture<'_>, records: &[Record]) {
     let (dir, segment_bytes) = (&wal.wal_dir(), wal.segment_bytes);
-    let checkpoint = (records[0].lsn, Timeline(1));
-    let local = LocalWal { dir, segment_bytes, checkpoint, history: None };
-    let end = records.last().unwrap().end;
-    let last = end.0 / segment_bytes;
+    let (checkpoint, system_id) = ((records[0].lsn, Timeline(1)), wal.control().await.system_id);
+    let local = LocalWal { dir, system_id, segment_bytes, checkpoint, history: None };
+    let end = LocalEnd { lsn: records.last().unwrap().end, damaged_page: None };
+    let last = end.lsn.0 / segment_bytes;
     for reached in checkpoint.0.0 / segment_bytes..=last + 1 {
         assert_eq!(local.find_end(reached).unwrap(), (reached >= last).then_some(end), "{reached}");
     }
-    // The magic number, the flags and the timeline.
-    for offset in [1, 2, 4] {
-        let found = wal.with_damage(page_start(end.0 - 1) + offset, || local.find_end(last));
-        assert!(found.is_err(), "{offset}: {found:?}");
+    // The magic number, the flags and the timeline; then the system identifier and the two sizes.
+    let short = [1, 2, 4].map(|offset| (page_start(end.lsn.0 - 1), offset));
+    let long = [24, 32, 36].map(|offset| (last * segment_bytes, offset));
+    for (page, offset) in short.into_iter().chain(long) {
+        let found = wal.with_damage(page + offset, || local.find_end(last));
+        let lsn = records.iter().rfind(|record| record.end.0 <= page).unwrap().end;
+        let expected = LocalEnd { lsn, damaged_page: Some(Lsn(page)) };
+        assert_eq!(found.unwrap(), Some(expected), "{offset}");
     }
 }
 
@@ -214,7 +218,7 @@ async fn decoder_agrees_with_pg_waldump() {
         );
         check_partial_reads(&wal, &records);
         check_damage(&wal, &records);
-        check_local_end(&wal, &records);
+        check_local_end(&wal, &records).await;
 
         let control = wal.control().await;
         assert_eq!(

@@ -15,9 +15,9 @@ use quorate_types::lock::MutexExt;
 use super::{Schema, printable};
 use crate::PgDatabase;
 use crate::error;
+use crate::error::failed;
 use crate::maintenance::quoted;
 use crate::parameters::conf::REPLICATION_SLOTS_MAX;
-use crate::upgrade::failed;
 
 const SLOTS_PARAMETER: &str = "max_replication_slots";
 /// An invalid logical slot was lost before the upgrade.
