@@ -118,7 +118,7 @@ impl MemberRuntime {
         // A standby responds only once it is consistent.
         self.findings.consistent |= self.postmaster.was_ready;
         match &status {
-            ServerStatus::Starting => {}
+            ServerStatus::Starting | ServerStatus::Locked { .. } => {}
             ServerStatus::Standby { flushed, primary_end, streaming, lacks_wal, .. } => {
                 // A timeline that was never granted says nothing about any primary.
                 if let (Some(end), Some(timeline), ProcessState::Following { epoch, .. }) =
@@ -180,6 +180,7 @@ fn track_acks<D: Database, C: Clock>(
 fn change_key(status: &ServerStatus) -> (u8, usize) {
     match status {
         ServerStatus::Starting => (0, 0),
+        ServerStatus::Locked { .. } => (0, 1),
         ServerStatus::Standby { streaming, .. } => (1, usize::from(streaming.is_some())),
         ServerStatus::Primary { standbys, .. } => {
             (2, standbys.values().filter(|s| s.streaming).count())

@@ -355,7 +355,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             tags: Tags { custom: inner.custom_tags.clone(), ..self.member.tags.clone() },
             report: self.build_report(&inner, true, FeatureLevel::KNOWN),
             stopping: inner.process == ProcessState::Exiting,
-            responsive: !matches!(inner.postmaster.status, None | Some(ServerStatus::Starting)),
+            responsive: matches!(
+                inner.postmaster.status,
+                Some(ServerStatus::Standby { .. } | ServerStatus::Primary { .. })
+            ),
             writable_epoch: open,
             lease: inner.running_lease(),
             server: self.database.server(),
@@ -551,26 +554,30 @@ impl MemberRuntime {
                 })
             }
             ProcessState::Sealed { position: None, .. } => MemberCondition::Starting,
-            ProcessState::Following { epoch, address } => match &self.postmaster.status {
-                Some(ServerStatus::Standby { replay, flushed, streaming, .. }) => {
-                    let streaming = streaming.filter(|t| t.epoch() == *epoch).map(|_| *epoch);
-                    MemberCondition::Standby(StandbyView {
-                        streaming,
-                        replay: *replay,
-                        flushed: *flushed,
-                        wal_epoch: streaming.unwrap_or_default(),
-                        held: self.record.held,
-                        sealed: None,
-                        counts: self.record.data == DataMark::Intact,
-                        primary_end: self.epoch_memory.primary_end,
-                        upstream: self.upstream_at(address).cloned(),
-                        gone: Some(*epoch)
-                            .filter(|e| self.primary_probe.is_gone(*e, streaming.is_some())),
-                    })
-                }
-                Some(ServerStatus::Starting) => MemberCondition::Starting,
-                _ => MemberCondition::Unknown,
-            },
+            ProcessState::Following { epoch, address } => {
+                let (replay, flushed, streaming) = match self.postmaster.status {
+                    Some(ServerStatus::Standby { replay, flushed, streaming, .. }) => {
+                        (replay, flushed, streaming)
+                    }
+                    Some(ServerStatus::Locked { wal_end }) => (wal_end, wal_end, None),
+                    Some(ServerStatus::Starting) => return MemberCondition::Starting,
+                    _ => return MemberCondition::Unknown,
+                };
+                let streaming = streaming.filter(|t| t.epoch() == *epoch).map(|_| *epoch);
+                MemberCondition::Standby(StandbyView {
+                    streaming,
+                    replay,
+                    flushed,
+                    wal_epoch: streaming.unwrap_or_default(),
+                    held: self.record.held,
+                    sealed: None,
+                    counts: self.record.data == DataMark::Intact,
+                    primary_end: self.epoch_memory.primary_end,
+                    upstream: self.upstream_at(address).cloned(),
+                    gone: Some(*epoch)
+                        .filter(|e| self.primary_probe.is_gone(*e, streaming.is_some())),
+                })
+            }
             ProcessState::Primary { epoch, confirmed, .. } => {
                 let (flushed, standbys) = match &self.postmaster.status {
                     Some(ServerStatus::Primary { flushed, standbys, .. }) => {

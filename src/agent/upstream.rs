@@ -90,7 +90,7 @@ fn observe_stream<D: Database, C: Clock>(
     inner.upstream.set_upstream(duty.epoch, upstream, on_upstream, now);
     let streaming = match &inner.postmaster.status {
         Some(ServerStatus::Standby { streaming, .. }) => *streaming,
-        Some(ServerStatus::Starting) => None,
+        Some(ServerStatus::Starting | ServerStatus::Locked { .. }) => None,
         // No observation is available.
         _ => return Some(StreamObservation { foreign_timeline: None }),
     };

@@ -249,6 +249,8 @@ struct ProcessCache {
     only_sealed: bool,
     /// `None` once the standby may have received more WAL.
     last_seal: Option<lifecycle::catalog_lock::LastSeal>,
+    /// The end of WAL, while a catalog lock blocks the status query and no WAL arrives.
+    locked_wal_end: Option<Lsn>,
     /// PostgreSQL configuration files to install once the running standby has connected to its
     /// primary.
     conf_once_streaming: Option<parameters::conf::ConfigFiles>,

@@ -39,12 +39,14 @@ impl PatroniState {
             MemberCondition::Initialising => Self::Initializing,
             MemberCondition::BootstrapFailed { .. } => Self::InitializingFailed,
             MemberCondition::Cloning { .. } => Self::Cloning,
-            MemberCondition::Standby(_) => Self::Running,
+            MemberCondition::Standby(_) if local.responsive => Self::Running,
             // A standby that is being sealed still serves reads.
             MemberCondition::Starting if local.responsive => Self::Running,
             MemberCondition::Starting | MemberCondition::Rewinding => Self::Starting,
             MemberCondition::Primary(_) if local.responsive => Self::Running,
-            MemberCondition::Primary(_) | MemberCondition::Unknown => Self::Unknown,
+            MemberCondition::Standby(_)
+            | MemberCondition::Primary(_)
+            | MemberCondition::Unknown => Self::Unknown,
             MemberCondition::Down | MemberCondition::Adoptable(_) if local.report.crashed => {
                 Self::Crashed
             }

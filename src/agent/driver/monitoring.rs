@@ -44,6 +44,11 @@ pub enum CollationLibraries<'a> {
 pub enum ServerStatus {
     /// PostgreSQL is running, but not accepting connections yet.
     Starting,
+    /// A standby that has lost its upstream, and on which a replayed catalog lock blocks the query.
+    Locked {
+        /// The end of WAL according to its files. It only serves to predict a failover.
+        wal_end: Lsn,
+    },
     Standby {
         /// Replay LSN.
         replay: Lsn,

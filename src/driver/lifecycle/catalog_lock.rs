@@ -1,4 +1,4 @@
-//! Seals, promotes and redirects a standby on which a catalog lock blocks every login.
+//! Observes, seals, promotes and redirects a standby on which a catalog lock blocks every login.
 //!
 //! A standby replays exclusive locks. If the primary fails during `VACUUM FULL` of a catalog, only a
 //! promotion, or WAL from a new primary, releases them. These steps use files and signals instead of
@@ -7,13 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_agent::driver::{Error, SealedWalEnd};
+use quorate_agent::driver::{Error, SealedWalEnd, ServerStatus};
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_postgres::auth::login_fallback::AGENT_ROLE;
 use quorate_postgres::files;
 use quorate_postgres::process::pending_logins::{LoginScope, PendingLogins};
-use quorate_postgres::process::{signals, start, titles};
+use quorate_postgres::process::titles::{self, ReceiverActivity};
+use quorate_postgres::process::{signals, start};
 use quorate_postgres::sql::ping;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::local_end::{LocalEnd, LocalWal};
@@ -46,9 +47,32 @@ impl PgDatabase {
     /// Checks whether the server is in recovery without a WAL receiver, and one of the agent's
     /// sessions waits for a lock.
     pub(super) async fn awaits_replayed_lock(&self) -> bool {
-        let Some(postmaster) = self.postmaster_pid().await else { return false };
-        let check = blocking(move || titles::awaits_replayed_lock(postmaster, AGENT_ROLE));
-        matches!(tokio::time::timeout(STATEMENT_TIMEOUT, check).await, Ok(Ok(Ok(true))))
+        self.locked_standby().await == Some(ReceiverActivity::Absent)
+    }
+
+    async fn locked_standby(&self) -> Option<ReceiverActivity> {
+        let postmaster = self.postmaster_pid().await?;
+        let check = blocking(move || titles::locked_standby(postmaster, AGENT_ROLE));
+        tokio::time::timeout(STATEMENT_TIMEOUT, check).await.ok()?.ok()?.ok()?
+    }
+
+    /// Returns the status of a standby that has lost its upstream, if a lock blocks the status
+    /// query. No failover starts unless enough standbys report one.
+    pub(crate) async fn status_without_sql(&self) -> Option<ServerStatus> {
+        let known = {
+            let process = &mut self.state.lock_unpoisoned().process;
+            let known = process.locked_wal_end.take();
+            // On a sealed server, the blocked query is the evidence for `awaits_replayed_lock`.
+            let is_sealed = process.only_sealed || process.last_seal.is_some();
+            (!is_sealed && process.commits.is_status_overdue()).then_some(known)?
+        };
+        self.locked_standby().await.filter(|receiver| *receiver != ReceiverActivity::Streaming)?;
+        let end = match known {
+            Some(end) => end,
+            None => self.read_local_end().await.ok()?.0.lsn,
+        };
+        self.state.lock_unpoisoned().process.locked_wal_end = Some(end);
+        Some(ServerStatus::Locked { wal_end: end })
     }
 
     pub(super) async fn known_postmaster(&self) -> Result<i32> {

@@ -25,7 +25,7 @@ use crate::{PgDatabase, blocking};
 
 /// Minimum interval between writes of the acknowledged LSN: just under two observations.
 const SAVE_INTERVAL: Duration = Duration::from_millis(900);
-/// How long the status query may go unanswered before the health probe tracks the commits.
+/// How long the status query may go unanswered before other sources replace it.
 const STATUS_OVERDUE: Duration = Duration::from_secs(3);
 
 /// The client activity and acknowledged LSN of one run of PostgreSQL.
@@ -48,6 +48,10 @@ pub(crate) struct CommitState {
 impl CommitState {
     pub fn begin_status_query(&mut self) {
         self.unanswered_since.get_or_insert_with(Instant::now);
+    }
+
+    pub fn is_status_overdue(&self) -> bool {
+        self.unanswered_since.is_some_and(|at| at.elapsed() >= STATUS_OVERDUE)
     }
 
     pub fn end_status_query(&mut self) {
@@ -119,7 +123,7 @@ impl PgDatabase {
     /// Takes in the flush LSN of a health probe. Without a status, all of it may be acknowledged.
     pub(crate) fn track_probed_commits(&self, flushed: Lsn) {
         let state = &mut self.state.lock_unpoisoned().process.commits;
-        if state.unanswered_since.is_none_or(|at| at.elapsed() < STATUS_OVERDUE) {
+        if !state.is_status_overdue() {
             return;
         }
         state.probed_end = Some(flushed);

@@ -38,6 +38,9 @@ pub(crate) struct LastObservation {
 impl PgDatabase {
     pub(crate) async fn observe(&self) -> Result<ServerStatus> {
         self.running()?;
+        if let Some(status) = Box::pin(self.status_without_sql()).await {
+            return Ok(status);
+        }
         let last = self.state.lock_unpoisoned().process.known_status;
         self.state.lock_unpoisoned().process.commits.begin_status_query();
         let mut session = self.observer_session.take(|| self.target()).with_walsender_fallback();

@@ -35,18 +35,36 @@ pub fn checkpointer(postmaster: i32) -> Option<i32> {
 
 /// Checks whether a process waits for a heavyweight lock. That needs `update_process_title`.
 pub fn awaits_lock(pid: i32) -> bool {
-    read(pid).trim_end_matches([' ', '\0']).ends_with(" waiting")
+    is_waiting(&read(pid))
 }
 
-/// Checks whether a session of `user` waits for a lock on a standby that has no WAL receiver.
-pub fn awaits_replayed_lock(postmaster: i32, user: &str) -> io::Result<bool> {
+fn is_waiting(title: &str) -> bool {
+    title.trim_end_matches([' ', '\0']).ends_with(" waiting")
+}
+
+/// What the WAL receiver of a standby does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReceiverActivity {
+    Absent,
+    /// It has flushed no WAL since it connected, or is still connecting.
+    Idle,
+    Streaming,
+}
+
+/// Returns the WAL receiver's activity if the server is in recovery, and a session of `user` waits
+/// for a lock.
+pub fn locked_standby(postmaster: i32, user: &str) -> io::Result<Option<ReceiverActivity>> {
+    let titles: Vec<String> = proc_stats::children(postmaster)?.into_iter().map(read).collect();
+    let of_type = |kind| titles.iter().filter(move |title| process_type(title) == Some(kind));
     // Without a free connection slot, a session runs in a walsender.
-    let is_of_user = |pid: &i32| read(*pid).contains(&format!("walsender {user} "));
-    let mut sessions =
-        children(postmaster, user)?.chain(children(postmaster, "walsender")?.filter(is_of_user));
-    Ok(children(postmaster, "startup")?.next().is_some()
-        && children(postmaster, "walreceiver")?.next().is_none()
-        && sessions.any(awaits_lock))
+    let fallback = format!("walsender {user} ");
+    let mut sessions = of_type(user).chain(of_type("walsender").filter(|t| t.contains(&fallback)));
+    let is_locked = of_type("startup").next().is_some() && sessions.any(|title| is_waiting(title));
+    Ok(is_locked.then(|| match of_type("walreceiver").next() {
+        None => ReceiverActivity::Absent,
+        Some(title) if title.contains("walreceiver streaming") => ReceiverActivity::Streaming,
+        Some(_) => ReceiverActivity::Idle,
+    }))
 }
 
 /// Returns the WAL segment that the startup process replays or waits for.
