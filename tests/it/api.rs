@@ -11,7 +11,7 @@ use quorate_domain::state::OperationOutcome;
 use quorate_domain::state::access::{ApiTokenRecord, Role};
 use quorate_domain::state::event::{Event, EventKind};
 use quorate_domain::state::feature_level::FeatureLevel;
-use quorate_domain::status::view::NodeView;
+use quorate_domain::status::view::{ControllerInfo, NodeView};
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::{details, v1};
 use quorate_types::{Epoch, KeyName, WallMillis, hex};
@@ -797,6 +797,104 @@ async fn client_follows_a_redirect_to_the_leader() {
     finish(&leader.fake, OperationOutcome::Failed { why: "it was given up".to_owned() });
     let ended = with_timeout(client.follow(started)).await.unwrap();
     assert_eq!(ended.failure, "it was given up");
+}
+
+/// A follower that serves a Unix socket and forwards calls to a leader.
+struct Relay {
+    follower: Arc<FakeNode>,
+    leader: FakeServer,
+    socket: String,
+    _dir: tempfile::TempDir,
+}
+
+impl Relay {
+    async fn new() -> Self {
+        let leader = FakeServer::new(FakeNode::leader()).await;
+        let api_of = |node: Arc<FakeNode>| routes(node, leader.shutdown.subscribe()).unwrap();
+        let follower = FakeNode::follower_of(None);
+        *follower.forward_target.lock().unwrap() = Some(api_of(leader.fake.clone()));
+        let dir = quorate_testkit::scratch::dir();
+        let path = dir.path().join(quorate_net::API_SOCKET);
+        tokio::spawn(quorate_net::serve_socket(
+            quorate_net::bind_socket(&path).unwrap(),
+            api_of(follower.clone()),
+            quorate_net::NodeIdentity::new("demo", "secret").unwrap(),
+            std::future::pending::<()>(),
+        ));
+        let socket = format!("{}{}", quorate_net::SOCKET, path.display());
+        Self { follower, leader, socket, _dir: dir }
+    }
+
+    fn client(&self) -> Client {
+        Client::new(std::slice::from_ref(&self.socket), TIMEOUT).unwrap()
+    }
+
+    fn in_process_client(&self) -> InProcessClient {
+        InProcessClient::new(self.follower.clone(), self.leader.shutdown.subscribe(), 0)
+    }
+
+    fn forget_voter(&self, name: &str) {
+        self.follower.update_view(|view| view.controllers.retain(|voter| voter.name != name));
+    }
+}
+
+fn linearizable_status() -> v1::GetStatusRequest {
+    v1::GetStatusRequest { linearizable: true, ..Default::default() }
+}
+
+/// A joining node lists the controllers of its configuration file, including itself, until it
+/// receives the Raft membership, in which it is not a voter yet.
+#[tokio::test]
+async fn relayed_call_skips_a_controller_that_is_no_longer_listed() {
+    let relay = Relay::new().await;
+    let (mut client, mut attempts) = (relay.client(), 0);
+    let response = client.read(|mut connection| {
+        attempts += 1;
+        // The client fetches the list after its first attempt.
+        if attempts == 2 {
+            relay.forget_voter("n2");
+        }
+        async move { connection.get_status(linearizable_status()).await }
+    });
+    assert!(response.await.unwrap().status.unwrap().from_leader);
+    assert_eq!(attempts, 3, "the socket, n2 and n1 are called");
+}
+
+#[tokio::test]
+async fn relayed_in_process_call_skips_a_controller_that_is_no_longer_listed() {
+    let relay = Relay::new().await;
+    let (name, address) = ("n3".to_owned(), "127.0.0.3:1".to_owned());
+    let removed = ControllerInfo { id: 3, name, address, ..ControllerInfo::default() };
+    relay.follower.update_view(|view| view.controllers.insert(0, removed));
+    let client = relay.in_process_client();
+    let response = client.at_leader(linearizable_status(), |mut connection, request| {
+        relay.forget_voter("n3");
+        async move { connection.get_status(request).await }
+    });
+    assert!(response.await.unwrap().into_inner().status.unwrap().from_leader);
+}
+
+/// A node that receives the Raft log from its start has an old membership at first.
+#[tokio::test]
+async fn relayed_call_reaches_a_leader_that_is_not_listed_yet() {
+    let relay = Relay::new().await;
+    relay.follower.update_view(|view| view.leadership.leader = Some(view.controllers.remove(0)));
+    assert!(relay.client().status("main").await.unwrap().from_leader);
+    let client = relay.in_process_client();
+    let response = client.at_leader(linearizable_status(), |mut connection, request| async move {
+        connection.get_status(request).await
+    });
+    assert!(response.await.unwrap().into_inner().status.unwrap().from_leader);
+}
+
+#[tokio::test]
+async fn relayed_call_to_an_unknown_address_of_the_caller_is_invalid() {
+    let relay = Relay::new().await;
+    let endpoint = quorate_client::beyond(&relay.socket, "127.0.0.9:1");
+    let result = relay.client().of_one(&endpoint, TIMEOUT).status("main").await;
+    let Err(quorate_client::Error::Refused(refusal)) = result else { panic!("{result:?}") };
+    assert_eq!(refusal.code, Code::InvalidArgument);
+    assert_eq!(refusal.infos[0].rule, "access.target");
 }
 
 #[tokio::test]

@@ -28,6 +28,9 @@ use quorate_types::{
     BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
 };
 use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::service::Routes;
 
 pub fn main_cluster() -> ClusterName {
     ClusterName::new("main").unwrap()
@@ -53,6 +56,8 @@ pub struct FakeNode {
     observations: quorate_host::watch::Sender<ObservationVersions>,
     pub proposals: Mutex<ProposalMode>,
     pub barriers: Mutex<u64>,
+    /// The API that receives all forwarded calls, whatever their address.
+    pub forward_target: Mutex<Option<Routes>>,
 }
 
 impl FakeNode {
@@ -75,6 +80,7 @@ impl FakeNode {
             observations: quorate_host::watch::Sender::default(),
             proposals: Mutex::new(ProposalMode::Apply),
             barriers: Mutex::new(0),
+            forward_target: Mutex::new(None),
         })
     }
 
@@ -149,6 +155,18 @@ impl NodeSource for FakeNode {
     }
     fn wall(&self) -> WallMillis {
         WALL
+    }
+    async fn forward_call(
+        &self,
+        _address: &str,
+        call: http::Request<Body>,
+    ) -> http::Response<Body> {
+        let target = self.forward_target.lock().unwrap().clone();
+        let Some(mut target) = target else {
+            return tonic::Status::unavailable("this node does not forward requests").into_http();
+        };
+        let response = Service::call(&mut target, call);
+        response.await.unwrap()
     }
 }
 
