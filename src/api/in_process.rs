@@ -127,10 +127,11 @@ impl InProcessClient {
     }
 }
 
-/// Checks whether the node refused the call because it is not the leader.
+/// Checks whether the call was refused because its target is not the leader, or is no longer listed
+/// as a controller.
 fn is_not_leader(status: &Status) -> bool {
     let infos = details::decode(status.details());
-    status.code() == Code::Unavailable && infos.iter().any(|info| info.rule == "leader.here")
+    infos.iter().any(|info| matches!(info.rule.as_str(), "leader.here" | "access.target"))
 }
 
 impl Service<http::Request<Body>> for InProcessClient {

@@ -898,6 +898,11 @@ impl Client {
                 None => NextStep::Other,
             },
             "leader.available" | "node.serving" => NextStep::Other,
+            // The address came from a node, not from the caller, and that node's list of
+            // controllers has changed since, or lags.
+            "access.target" if !self.endpoints.iter().any(|given| given == endpoint) => {
+                NextStep::Other
+            }
             "api.busy" => NextStep::Busy(refusal),
             "outcome.known" => match kind {
                 CallKind::Read | CallKind::Check => NextStep::Other,
