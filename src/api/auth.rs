@@ -392,7 +392,9 @@ impl<S> AuthLayer<S> {
         }
         let Some(node) = headers.get(FORWARD_TO_HEADER) else { return Ok((principal, None)) };
         let address = String::from_utf8_lossy(node.as_bytes()).into_owned();
-        match view.controllers.iter().find(|controller| controller.address == address) {
+        // A node that lags can redirect callers to a leader that is not among its voters yet.
+        let mut known = view.controllers.iter().chain(&view.leadership.leader);
+        match known.find(|controller| controller.address == address) {
             // A forwarded call is meant for this node, whatever name the node has locally.
             Some(controller)
                 if controller.name == view.node || headers.contains_key(CALLER_HEADER) =>
