@@ -83,31 +83,25 @@ pub(super) struct ConnectionRequest {
 }
 
 impl ConnectionRequest {
-    /// Returns why this connection would have to be unused, if it would.
-    fn unused_reason(&self, server: &PooledServer) -> Option<DiscardReason> {
-        let recompiles = server.backend.library.recompiles_functions();
-        self.needs_unused.filter(|reason| !(recompiles && *reason == DiscardReason::SearchPath))
-    }
-
     /// Returns why a connection that is not accepted has to be replaced. `None` after a failover,
     /// when that is expected.
     fn mismatch(&self, server: &PooledServer) -> Option<DiscardReason> {
-        let reason = match (server.class == self.class, self.unused_reason(server)) {
+        let types = &server.backend.types;
+        let reason = match (server.class == self.class, types.unused_reason(self.needs_unused)) {
             (false, _) => DiscardReason::StartupParameters,
             (true, Some(reason)) => reason,
-            (true, None) if !server.backend.types.suit(self.types.as_ref()) => {
-                DiscardReason::SearchPath
-            }
+            (true, None) if !types.suit(self.types.as_ref()) => DiscardReason::SearchPath,
             (true, None) => DiscardReason::CustomSetting,
         };
         (server.epoch == self.epoch).then_some(reason)
     }
 
     fn accepts(&self, server: &PooledServer) -> bool {
+        let types = &server.backend.types;
         server.class == self.class
             && server.epoch == self.epoch
-            && !(self.unused_reason(server).is_some() && server.last_client.is_some())
-            && server.backend.types.suit(self.types.as_ref())
+            && !(types.unused_reason(self.needs_unused).is_some() && server.last_client.is_some())
+            && types.suit(self.types.as_ref())
             && self
                 .placeholders
                 .as_ref()

@@ -259,7 +259,7 @@ impl<'a> Attachment<'a> {
         };
         if previous == PreviousClient::OtherClient {
             server.slot.pool.counters.count_handoff();
-            server.backend.types.are_inherited = !server.backend.library.recompiles_functions();
+            server.backend.types.note_handoff();
         }
         server.slot.status.client.store(client.open.key.pid, Ordering::Relaxed);
         let pid = server.cancel_key.as_ref().map_or(0, |key| key.pid);

@@ -82,8 +82,10 @@ pub(super) struct CachedTypes {
     origin: Option<TypeOrigin>,
     /// The [`PooledClient::presence`] of that client.
     owner: Weak<()>,
-    /// Whether the backend has the library, or the database had no such function at the backend's
-    /// latest inspection.
+    /// Whether the server library compiles a function again if its types or constants would differ
+    /// (`library/compiled_functions.c`). Nothing is then recorded, and they suit every client.
+    are_recompiled: bool,
+    /// Whether they are recompiled, or the backend's latest inspection found no such function.
     are_impossible: bool,
     /// Whether they may include those of another client than the current one.
     pub(super) are_inherited: bool,
@@ -93,6 +95,19 @@ pub(super) struct CachedTypes {
 }
 
 impl CachedTypes {
+    pub(super) fn note_library(&mut self, is_active: bool) {
+        (self.are_recompiled, self.are_impossible) = (is_active, is_active);
+    }
+
+    pub(super) fn note_handoff(&mut self) {
+        self.are_inherited = !self.are_recompiled;
+    }
+
+    /// Returns a client's reason to need an unused backend, if it applies to this one.
+    pub(super) fn unused_reason(&self, reason: Option<DiscardReason>) -> Option<DiscardReason> {
+        reason.filter(|reason| !(self.are_recompiled && *reason == DiscardReason::SearchPath))
+    }
+
     pub(super) fn suit(&self, required: Option<&TypeOrigin>) -> bool {
         self.origin.as_ref().zip(required).is_none_or(|(own, required)| {
             own.client == required.client && (required.path.is_none() || own.path == required.path)
@@ -125,22 +140,22 @@ pub(super) fn record(
     earlier_path: &SearchPath,
     ran_ddl: bool,
 ) {
-    if server.backend.library.recompiles_functions() {
-        server.backend.types.are_impossible = true;
+    let types = &mut server.backend.types;
+    if types.are_recompiled {
         return;
     }
     let Some(scan) = server.catalog.latest() else { return };
     let (stored, names) = (&scan.settings, &client.session.trace.names);
-    server.backend.types.are_impossible = stored.count_keys(&Effect::CachesTypes) == 0;
-    server.backend.types.need_new_plans = server.backend.types.has_temp_schema && stored.has_code;
+    types.are_impossible = stored.count_keys(&Effect::CachesTypes) == 0;
+    types.need_new_plans = types.has_temp_schema && stored.has_code;
     let has_hidden = stored.had_recently(&Effect::HidesType, &names.mentions);
     server.taint = server.taint.or(has_hidden.then_some(DiscardReason::SearchPath));
     let has_called = stored.had_recently(&Effect::CachesTypes, &names.mentions);
     // `CREATE FUNCTION` compiles the function too.
-    if server.backend.types.are_impossible || !(has_called || ran_ddl) {
+    if types.are_impossible || !(has_called || ran_ddl) {
         return;
     }
-    let (types, origin) = (&mut server.backend.types, TypeOrigin::of(client));
+    let origin = TypeOrigin::of(client);
     let is_mixed = names.changes_path
         || stored.had_recently(&Effect::ChangesSearchPath, &names.mentions)
         || origin.path.as_ref() != Some(earlier_path)

@@ -112,12 +112,6 @@ impl ServerLibrary {
         self.report.is_some()
     }
 
-    /// Whether the backend compiles a PL/pgSQL function again if its types or constants would differ
-    /// (`library/compiled_functions.c`).
-    pub(super) fn recompiles_functions(&self) -> bool {
-        self.is_trusted
-    }
-
     /// Whether any of these flags is set, or unknown.
     pub(super) fn may_have(&self, flags: u8) -> bool {
         self.report.as_ref().is_none_or(|report| report.flags & flags != 0)
@@ -236,6 +230,7 @@ pub(super) async fn load(server: &mut PooledServer) -> Result<(), Error> {
     library.initial_role = library.report.as_ref().map(|it| it.role.clone()).unwrap_or_default();
     let is_active = library.is_active();
     library.is_trusted = is_active;
+    backend.types.note_library(is_active);
     pool.group.has_lacked_library.fetch_or(!is_active, Ordering::Relaxed);
     if pool.has_library.lock_unpoisoned().replace(is_active) != Some(is_active) {
         let (server, user, database) = (&*pool.address, &pool.group.user, &pool.group.database);
