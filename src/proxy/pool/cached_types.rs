@@ -191,11 +191,12 @@ impl PooledClient {
     /// Checks whether the client's next transaction begins with a temporary table that may hide a
     /// type. Before the pool's first scan, any may.
     pub(super) fn may_hide_type(&self) -> bool {
-        let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
         let input = &self.wire.unread;
-        if stored.as_ref().is_some_and(|stored| stored.count_keys(&Effect::HidesType) == 0)
-            || !contains(&input[..input.len().min(PREFIX_MAX)], "temp")
-        {
+        if !contains(&input[..input.len().min(PREFIX_MAX)], "temp") {
+            return false;
+        }
+        let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
+        if stored.as_ref().is_some_and(|stored| stored.count_keys(&Effect::HidesType) == 0) {
             return false;
         }
         first_batch_texts(input, &self.session).0.into_iter().any(|text| match &stored {
