@@ -415,6 +415,15 @@ async fn types_follow_a_temporary_table_with_a_name_of_one_schema() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn types_follow_a_temporary_table_late_in_a_long_request() {
+    let comment = "x".repeat(1000);
+    let create =
+        format!("/* {comment} */ CREATE TEMP TABLE orders AS SELECT 19 AS tax, 100 AS price");
+    let setup = format!("DROP SCHEMA b CASCADE; {DEFAULT_A}");
+    assert_same_as_direct(&setup, [&[NET], &[&create, NET]]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_column_type_of_a_dropped_temporary_table_reaches_no_other_client() {
     let setup = format!(
         "DROP SCHEMA b CASCADE; {DEFAULT_A}; SET search_path = a; \
