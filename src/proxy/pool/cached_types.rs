@@ -192,16 +192,20 @@ impl PooledClient {
     /// type. Before the pool's first scan, any may.
     pub(super) fn may_hide_type(&self) -> bool {
         let input = &self.wire.unread;
-        if !contains(&input[..input.len().min(PREFIX_MAX)], "temp") {
+        // While all backends have the library, this matters only if the next one lacks it.
+        if !self.connector.group.has_lacked_library.load(Ordering::Relaxed)
+            && !contains(&input[..input.len().min(PREFIX_MAX)], "temp")
+        {
             return false;
         }
         let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
         if stored.as_ref().is_some_and(|stored| stored.count_keys(&Effect::HidesType) == 0) {
             return false;
         }
-        first_batch_texts(input, &self.session).0.into_iter().any(|text| match &stored {
+        let texts = first_batch_texts(input, &self.session).0;
+        texts.into_iter().filter(|text| contains(text, "temp")).any(|text| match &stored {
             Some(stored) => reaches(text, stored, &[Effect::HidesType]),
-            None => contains(text, "temp") && contains(text, "create"),
+            None => contains(text, "create"),
         })
     }
 
