@@ -1,6 +1,7 @@
 //! Tests that switchovers succeed whichever login privileges SQL statements revoke from the
 //! internal roles.
 
+use std::process::Command;
 use std::time::Duration;
 
 use quorate_agent::driver::{
@@ -279,12 +280,37 @@ async fn promotion_works_without_a_free_connection() {
     pair.switch_over().await;
 }
 
+/// Trusts all users over TCP, and asserts that the agent's role is still rejected there.
+async fn assert_trust_excludes_the_agent(member: &DriverMember) {
+    let mut duty = maintenance_duty(&[]);
+    duty.spec.hba = vec!["host all,replication all 127.0.0.1/32 trust".into()];
+    let port = member.settings.port;
+    for (replication, sql) in [("false", "SELECT 1"), ("true", "IDENTIFY_SYSTEM")] {
+        let log_in = |user: &str| {
+            let target = format!(
+                "host=127.0.0.1 port={port} dbname=postgres user={user} replication={replication}"
+            );
+            let mut psql = Command::new(quorate_harness::postgres_program("psql"));
+            psql.args(["-Xw", "-c", sql, "-d", &target]).env_remove("PGPASSWORD").output().unwrap()
+        };
+        eventually("postgres logs in without a password", || async {
+            retry_until_ready("maintenance", || member.db.maintain(&duty)).await;
+            log_in("postgres").status.success().then_some(())
+        })
+        .await;
+        let agent = log_in("quorate_agent");
+        let error = String::from_utf8_lossy(&agent.stderr);
+        assert!(error.contains("pg_hba.conf rejects"), "replication={replication}: {agent:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_login_database_is_found_among_many() {
     use quorate_postgres::auth::internal_roles::{LoginDatabaseState, login_database_state};
 
     let env = DriverEnv::new();
     let (a, ..) = super::harness::first_primary(&env).await;
+    assert_trust_excludes_the_agent(&a).await;
     let mut session =
         SqlSession::new(a.session().target().with_database("template1"), TEST_TIMEOUT);
     session.query("DROP DATABASE postgres WITH (FORCE)").await.unwrap();
