@@ -178,7 +178,7 @@ fn agent_rule() -> String {
 }
 
 fn remote_agent_rule() -> String {
-    format!("host all \"{AGENT_ROLE}\" all reject")
+    format!("host all,replication \"{AGENT_ROLE}\" all reject")
 }
 
 /// Returns the `pg_ident.conf` line for our OS user. PostgreSQL takes a quoted name literally
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(lines[4], "host replication \"replicator\" 10.0.0.1/32 scram-sha-256");
         assert_eq!(lines[7], "host postgres \"rewinder\" fd00::1/128 scram-sha-256");
         assert_eq!(lines[8], "host replication \"replicator\" db3.example scram-sha-256");
-        assert_eq!(lines[10], "host all \"quorate_agent\" all reject");
+        assert_eq!(lines[10], "host all,replication \"quorate_agent\" all reject");
         assert_eq!(lines[11..], ["host all all 10.0.0.0/8 md5"]);
         let theirs =
             lines.iter().filter(|l| !is_generated_rule(l, "admin", "replicator", "rewinder"));

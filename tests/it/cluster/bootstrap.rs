@@ -101,7 +101,7 @@ async fn new_cluster_has_expected_settings_slots_and_permissions() {
             others,
             [
                 &"local all \"quorate_agent\" peer map=quorate",
-                &"host all \"quorate_agent\" all reject"
+                &"host all,replication \"quorate_agent\" all reject"
             ]
         );
         assert_eq!(mode(&node.data_dir()), 0o700);
