@@ -395,6 +395,75 @@ fn a_trust_rule_that_excludes_the_superuser_must_not_admit_the_internal_roles() 
     }
 }
 
+/// Asserts whether the second of two rules is refused, by its text up to the options.
+fn assert_second_rule(first: &str, second: &str, ident: &str, is_refused: bool) {
+    let rules = format!("{first}\n{second}\n");
+    let found =
+        read_files(&[("pg_hba.conf", &rules), ("pg_ident.conf", ident), ("admins", "+dba\n")]);
+    assert_eq!(found.problems.len(), usize::from(is_refused), "{rules}{ident}: {found:?}");
+    let shown = second.split(" map=").next().unwrap();
+    for problem in &found.problems {
+        assert!(problem.contains(shown) && !problem.contains("secret"), "{problem}");
+    }
+}
+
+#[test]
+fn any_earlier_rule_for_some_users_may_restrict_a_superuser() {
+    let network = "host all all 10.0.0.0/24 trust";
+    let replication = "host replication all 10.0.0.0/24 trust";
+    let shop = "host shop all 10.0.0.0/24 trust";
+    for (first, second, is_refused) in [
+        ("host all +admins all reject", network, true),
+        ("host all /^post all reject", network, true),
+        ("host all @admins all reject", network, true),
+        ("host all admin all ldap ldapbindpasswd=secret # secret", network, true),
+        ("host samerole all all md5", network, true),
+        ("host sameuser all all md5", network, true),
+        ("host postgres,template1 postgres all reject", network, true),
+        ("host /.* postgres all reject", shop, true),
+        ("host crm,\"shop\" postgres all reject", shop, true),
+        ("hostssl all postgres all trust clientcert=verify-full", network, true),
+        ("local all +admins peer", "local all all trust", true),
+        ("host replication postgres all reject", replication, true),
+        ("host crm admin all reject", shop, false),
+        ("host replication replicator all md5", network, false),
+        ("host all app 10.1.0.0/16 md5", network, false),
+        ("host all all 10.0.0.7/32 reject", network, false),
+        ("local all +admins peer", network, false),
+        ("host all admin all reject", "host all \"all\" 10.0.0.0/24 trust", false),
+    ] {
+        assert_second_rule(first, second, "", is_refused);
+    }
+}
+
+#[test]
+fn patterns_and_user_maps_must_not_admit_the_internal_roles() {
+    let (strict, unrelated) = ("host all postgres all reject", "local all all peer");
+    let (debian, peer) = ("local all postgres peer", "local all all peer map=m");
+    let cert = "hostssl all all all cert map=m";
+    for (first, second, ident, is_refused) in [
+        (unrelated, "host all /_ all trust", "", true),
+        (unrelated, "host all /^q all trust", "", true),
+        (unrelated, "host all /^app_|_agent$ all trust", "", true),
+        (unrelated, "host all /^x?quo all trust", "", true),
+        (strict, "host all /^app_.*$ all trust", "", false),
+        (debian, peer, "m www all", true),
+        (debian, peer, "m www app\nother www all", false),
+        (debian, "local all all peer", "m www all", false),
+        (strict, cert, "m web all", true),
+        (unrelated, cert, "m web all", false),
+        (unrelated, cert, "m web /_", true),
+        (strict, cert, "m web /^app_\nm web +staff\nm /^(.*)@shop$ \\1", false),
+        // The client's host chooses the name.
+        (strict, "host all all 10.0.0.0/24 ident", "", true),
+        (strict, "host all all 10.0.0.0/24 ident map=m", "m /^(.*)$ \\1", true),
+        (strict, "host all all 10.0.0.0/24 ident map=m", "m www app", false),
+        (strict, "host all all 127.0.0.1/32 ident", "", false),
+    ] {
+        assert_second_rule(first, second, ident, is_refused);
+    }
+}
+
 #[test]
 fn durability_settings_are_reported() {
     let text = "wal_level = LOGICAL\nsynchronous_commit = local\n\
