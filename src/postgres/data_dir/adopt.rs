@@ -28,6 +28,7 @@ use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
 mod auth_files;
 mod parameters;
+mod passwordless_rules;
 pub mod remote;
 pub mod running_server;
 mod saved_config;
@@ -320,7 +321,7 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
     if !all.is_generated {
         config.source.is_foreign = true;
         config.check_managed(&all.values);
-        config.check_trust_rules();
+        config.check_passwordless_rules();
         let quorum = config.source.write_quorum;
         config.source.write_quorum_min =
             parameters::patroni_quorum_min(pgdata, &paths.main).unwrap_or(quorum).min(quorum);

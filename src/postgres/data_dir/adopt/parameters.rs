@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use quorate_config::{Network, former_reason, managed_setting};
-use quorate_domain::spec::hba::split_fields;
+use quorate_config::{former_reason, managed_setting};
 use quorate_domain::spec::hba_order::rule_parts;
 use quorate_domain::spec::preload_libraries::{SHARED_SETTING, base_name, split_library_list};
 use quorate_domain::spec::settings_catalog::parse_bool;
@@ -16,9 +15,7 @@ use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_host::fs;
 
 use super::{AdoptedConfig, MANAGED_SLOTS};
-use crate::auth::login_fallback::AGENT_ROLE;
 use crate::config::standby_names::parse_write_quorum;
-use crate::data_dir::standalone::{SUPERUSER, is_member_rule};
 use crate::files;
 
 /// Would hold logical consumers back until the slots of the former standbys advance, which they never do.
@@ -110,21 +107,6 @@ impl AdoptedConfig {
             .is_some_and(|delay| delay.contains(|c| matches!(c, '1'..='9')));
     }
 
-    /// Refuses a `trust` rule that excludes the superuser only by its name. The internal roles would
-    /// match it, also on a source and after a rollback, where Quorate does not write the rules.
-    pub(super) fn check_trust_rules(&mut self) {
-        let rules: Vec<_> = self.hba.iter().filter(|rule| !is_member_rule(rule)).collect();
-        for (at, rule) in rules.iter().enumerate() {
-            if rules[..at].iter().any(|earlier| excludes_superuser(earlier, rule)) {
-                self.problems.push(format!(
-                    "the pg_hba.conf rule \"{rule}\" would admit the new superuser {AGENT_ROLE} \
-                     without a password, although an earlier rule restricts {SUPERUSER}; replace \
-                     the user \"all\" with a list of users or a +group"
-                ));
-            }
-        }
-    }
-
     /// Refuses to expose a `trust` rule on a member's socket that other users can reach.
     pub fn check_shared_socket(&mut self) {
         let is_local_trust = |rule: &String| rule_parts(rule) == ["local", "", "trust"];
@@ -165,34 +147,13 @@ impl AdoptedConfig {
     }
 }
 
-/// Checks whether `rule` trusts all users, and `earlier` demands more of the superuser from some of
-/// the same clients. Addresses that are not in CIDR notation are assumed to overlap.
-fn excludes_superuser(earlier: &str, rule: &str) -> bool {
-    let field = |rule: &str, at: usize| {
-        split_fields(rule).and_then(|fields| fields.into_iter().nth(at)).unwrap_or_default()
-    };
-    let network = |address: &str| address.parse::<Network>().ok().filter(|_| address.contains('/'));
-    let [kind, address, method] = rule_parts(rule);
-    let [earlier_kind, earlier_address, earlier_method] = rule_parts(earlier);
-    let (database, earlier_database) = (field(rule, 1), field(earlier, 1));
-    let networks = network(&address).zip(network(&earlier_address));
-    method == "trust"
-        && earlier_method != "trust"
-        && field(rule, 2).split(',').any(|user| user == "all")
-        && field(earlier, 2).split(',').any(|user| user.trim_matches('"') == SUPERUSER)
-        && database != "replication"
-        && (earlier_database == database || earlier_database.split(',').any(|name| name == "all"))
-        && (kind == "local") == (earlier_kind == "local")
-        && networks.is_none_or(|(a, b)| a.contains(b.address) || b.contains(a.address))
-}
-
 /// Whether every user can enter a socket directory. A relative one is inside the data directory.
 fn is_public(dir: &str) -> bool {
     let is_open = |dir: &Path| fs::metadata(dir).is_ok_and(|meta| meta.mode() & 0o001 != 0);
     dir.starts_with('/') && Path::new(dir).ancestors().all(is_open)
 }
 
-fn is_loopback(address: &str) -> bool {
+pub(super) fn is_loopback(address: &str) -> bool {
     let (host, bits) = address.split_once('/').unwrap_or((address, "128"));
     let is_narrow = bits.parse().is_ok_and(|bits: u8| bits >= 8);
     matches!(host, "localhost" | "samehost")

@@ -119,7 +119,7 @@ pub async fn read(session: &Arc<SourceSession>) -> Result<AdoptedConfig, connect
     }));
     config.source.is_foreign = true;
     config.check_managed(&values);
-    config.check_trust_rules();
+    config.check_passwordless_rules();
     config.source.write_quorum_min = config.source.write_quorum;
     // The modes of the other host's directories are unknown, except for the usual ones.
     let is_usual =
