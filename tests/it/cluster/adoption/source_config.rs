@@ -19,12 +19,35 @@ const RULES: &str = "SELECT array(SELECT (type, database, user_name, address, au
 const UNLOGGED_ROWS: &str = "SELECT count(*) FROM cache";
 const UNSET_HBA: [&str; 7] =
     ["config", "set", "--unset", "hba", "--allow-empty-hba", "--no-wait", "--yes"];
+const POSTGRES_ROLE: &str = "SELECT a::text FROM pg_authid a WHERE rolname = 'postgres'";
+/// Statements that take superuser logins away from the name `postgres`, and those that undo them.
+const NOLOGIN: [&str; 2] = ["ALTER ROLE postgres NOLOGIN", "ALTER ROLE postgres LOGIN"];
+const UNPRIVILEGED: [&str; 2] = [
+    "SET SESSION AUTHORIZATION dba; ALTER ROLE postgres RENAME TO founder; \
+     CREATE ROLE postgres LOGIN PASSWORD 'ordinary'",
+    "DROP ROLE postgres; ALTER ROLE founder RENAME TO postgres",
+];
 
-async fn stop_and_adopt(cluster: &Cluster, old: &UnmanagedServer<'_>) {
+/// Runs SQL on the adopted server as a superuser other than `postgres`.
+fn sql_as_dba(cluster: &Cluster, sql: &str) -> String {
+    let at = cluster.nodes[0].sql();
+    let to = format!("host={} port={} user=dba password=dba dbname=postgres", at.host, at.port);
+    postgres("psql", &[&to, "-qAtc", sql]).trim().to_owned()
+}
+
+async fn stop_and_adopt(cluster: &Cluster, old: &UnmanagedServer<'_>, [lock, unlock]: [&str; 2]) {
     let before = [SETTINGS, RULES, UNLOGGED_ROWS].map(|query| (query, old.sql(query)));
+    let role = old.sql(&format!("{lock}; {POSTGRES_ROLE}"));
     old.stop();
     cluster.must(&["cluster", "adopt", "--yes"]).await;
     cluster.wait_healthy().await;
+    assert_eq!(sql_as_dba(cluster, POSTGRES_ROLE), role, "after {lock}");
+    // PostgreSQL 13 defaults to md5.
+    let password = format!(
+        "SET password_encryption = 'scram-sha-256'; \
+         ALTER ROLE postgres PASSWORD '{SUPERUSER_PASSWORD}'"
+    );
+    sql_as_dba(cluster, &format!("{unlock}; {password}"));
     let conn = cluster.superuser(0).await;
     for (query, expected) in before {
         assert_eq!(conn.must(query).await, expected);
@@ -85,6 +108,7 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
         || postgres("pg_ctl", &["start", "-s", "-D", path(&data), "-l", &log, "-o", &options]);
     start();
     old.sql(&format!("ALTER ROLE postgres PASSWORD '{SUPERUSER_PASSWORD}'"));
+    old.sql("CREATE ROLE dba LOGIN SUPERUSER PASSWORD 'dba'");
     old.sql("CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 10)");
     old.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
     old.sql("ALTER DATABASE postgres SET role = pg_signal_backend");
@@ -105,7 +129,7 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     old.sql("SET ROLE NONE; ALTER DATABASE postgres RESET role; SELECT pg_reload_conf()");
     cluster.must(&UNSET_HBA).await;
     assert_preview(&["max_files_per_process is taken from the running", "ready once"]).await;
-    stop_and_adopt(cluster, &old).await;
+    stop_and_adopt(cluster, &old, NOLOGIN).await;
 
     eprintln!("-- roll back, change the configuration, and adopt again");
     let refused = dry_run(cluster, &[]).await;
@@ -126,7 +150,7 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     node.start();
     cluster.must(&["cluster", "create", CLUSTER, "--file", path(&node.config())]).await;
     cluster.must(&UNSET_HBA).await;
-    stop_and_adopt(cluster, &old).await;
+    stop_and_adopt(cluster, &old, UNPRIVILEGED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
