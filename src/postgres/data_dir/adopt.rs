@@ -522,8 +522,8 @@ fn unquote(text: &str) -> Result<String, &'static str> {
     Err("unterminated quoted string")
 }
 
-/// Creates our roles, including the superuser, in a primary's stopped data directory. Roles that
-/// already exist get our passwords.
+/// Creates our roles in a primary's stopped data directory. Those that already exist get our
+/// passwords, and so does the operator's superuser if it can log in.
 pub async fn create_roles(
     binaries: &Binaries,
     user: &OsUser,
@@ -602,11 +602,13 @@ fn statements(credentials: &Credentials) -> Vec<String> {
     let verifier = credentials.superuser.password().verifier();
     let mut all = vec![
         internal_roles::install_plpgsql_sql(),
+        // The role is never created or given an attribute. A rule that admits its name without a
+        // password, which was harmless so far, would then admit a superuser.
         format!(
-            "DO $$BEGIN IF NOT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = '{name}') \
-             THEN CREATE ROLE \"{name}\"; END IF; END$$;"
+            "DO $$BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = '{name}' AND \
+             rolsuper AND rolcanlogin) THEN ALTER ROLE \"{name}\" PASSWORD '{verifier}'; END IF; \
+             END$$;"
         ),
-        format!("ALTER ROLE \"{name}\" LOGIN SUPERUSER PASSWORD '{verifier}';"),
     ];
     all.extend(internal_roles::setup_statements(credentials));
     all

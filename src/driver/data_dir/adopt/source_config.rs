@@ -128,6 +128,11 @@ impl PgDatabase {
              Unix sockets, superuser_peer_auth replaces its pg_hba.conf rules"
                 .to_owned(),
         );
+        warnings.push(
+            "if the role postgres is missing, NOLOGIN or not a superuser, it is left unchanged, \
+             and hactl psql needs --user"
+                .to_owned(),
+        );
         self.check_data(config, is_running).await
     }
 
