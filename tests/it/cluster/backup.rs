@@ -100,6 +100,9 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     eprintln!(
         "-- the repository is damaged: a test restore detects it, and the next backup fixes it"
     );
+    // A test restore must not depend on this role.
+    let admin = cluster.superuser(cluster.primary().await.index).await;
+    admin.must("ALTER ROLE postgres NOLOGIN").await;
     corrupt_packs(&repository);
     let verify = ["backup", "verify", "--whole", "--config", file];
     let found = cluster.hactl(&verify).await;
@@ -111,6 +114,8 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
         (verified > failed_at && !has_test_restore_alarm(&cluster).await?).then_some(())
     })
     .await;
+    admin.must("ALTER ROLE postgres LOGIN").await;
+    drop(admin);
 
     eprintln!("-- the primary's node is lost, and WAL archiving continues");
     let (first, epoch) = (cluster.primary().await, cluster.wait_healthy().await.epoch());
