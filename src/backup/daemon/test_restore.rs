@@ -28,7 +28,6 @@ use tracing::{info, warn};
 use crate::base::{BackupList, BackupSummary, Progress};
 use crate::check::{CheckReport, Options};
 use crate::member::BackupMember;
-use crate::member::node_config::SUPERUSER;
 use crate::operations::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
 use crate::operations::replay_end::{ReplayEnd, find_unreplayed};
 use crate::operations::tablespace_guard::is_blocked_replay;
@@ -445,10 +444,16 @@ impl TestRestoreEnv {
             let reason = format!("could not roll back the prepared transactions: {error}");
             return TestRestoreFindings::skipped(reason, true);
         }
+        let role = match login_role(socket.clone(), major).await {
+            Ok(role) => role,
+            Err(error) => {
+                return TestRestoreFindings::skipped(format!("could not log in: {error}"), true);
+            }
+        };
         let client = |program: &str| {
             let command = Command::new(&binaries.program(program), user, CHECK_TIMEOUT).isolated();
             let command = command.env("PGOPTIONS", session_options(major));
-            command.arg("-h").arg(&socket).args(["-p", PORT, "-U", SUPERUSER])
+            command.arg("-h").arg(&socket).args(["-p", PORT, "-U", role.as_str()])
         };
         let mut findings = if binaries.program("pg_amcheck").is_file() {
             // `verify_query` keeps the database's role, on which its `search_path` may depend.
@@ -531,6 +536,16 @@ async fn roll_back_prepared(socket: PathBuf, major: u32) -> Result<(), connectio
         session.query(row.text("command")?).await?;
     }
     Ok(())
+}
+
+/// Returns the role that checks the restored server: the operator's superuser if that can log in,
+/// and otherwise the agent's.
+async fn login_role(socket: PathBuf, major: u32) -> Result<String, connection::Error> {
+    let mut target = recover::connection_target(socket);
+    target.fallback = LoginFallback::new(major).prefer_password();
+    let mut session = SqlSession::new(target, CHECK_TIMEOUT);
+    let row = session.row("SELECT session_user::text AS name").await?;
+    Ok(row.text("name")?.to_owned())
 }
 
 /// Returns the settings for the sessions that check a test restore's tables. They override `ALTER

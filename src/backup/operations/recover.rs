@@ -688,14 +688,16 @@ async fn wait_until_ready(
 }
 
 /// Returns the connection target for a recovery server with its socket in this directory. That
-/// server uses trust authentication.
+/// server uses trust authentication. The agent's role is tried first, because the superuser may be
+/// missing or unable to log in.
 pub(crate) fn connection_target(socket_dir: PathBuf) -> Server {
     let login = Password::new("none").map(|password| Login::new(SUPERUSER, password));
     let (Some(Ok(login)), Ok(port)) = (login, PORT.parse()) else {
         unreachable!("the placeholder password and the port are valid")
     };
-    let (dbname, access) = (DEFAULT_DATABASE.to_owned(), LoginFallback::default());
-    Server { socket_dir, port, login, dbname, fallback: access }
+    // Version 0 selects the session settings that every version has.
+    let fallback = LoginFallback::new(0).single_database();
+    Server { socket_dir, port, login, dbname: DEFAULT_DATABASE.to_owned(), fallback }
 }
 
 /// Waits until the server has paused at the target, and returns the replay LSN.
