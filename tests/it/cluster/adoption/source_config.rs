@@ -20,6 +20,10 @@ const UNLOGGED_ROWS: &str = "SELECT count(*) FROM cache";
 const UNSET_HBA: [&str; 7] =
     ["config", "set", "--unset", "hba", "--allow-empty-hba", "--no-wait", "--yes"];
 const POSTGRES_ROLE: &str = "SELECT a::text FROM pg_authid a WHERE rolname = 'postgres'";
+/// Whether `outsider` can read the server's files, or become a replication role.
+const OUTSIDER_ACCESS: &str = "SELECT (has_function_privilege('outsider', \
+    'pg_read_binary_file(text)', 'EXECUTE'), EXISTS (SELECT FROM pg_roles WHERE rolreplication \
+    AND pg_has_role('outsider', oid, 'MEMBER')))::text";
 /// Statements that take superuser logins away from the name `postgres`, and those that undo them.
 const NOLOGIN: [&str; 2] = ["ALTER ROLE postgres NOLOGIN", "ALTER ROLE postgres LOGIN"];
 const UNPRIVILEGED: [&str; 2] = [
@@ -36,7 +40,8 @@ fn sql_as_dba(cluster: &Cluster, sql: &str) -> String {
 }
 
 async fn stop_and_adopt(cluster: &Cluster, old: &UnmanagedServer<'_>, [lock, unlock]: [&str; 2]) {
-    let before = [SETTINGS, RULES, UNLOGGED_ROWS].map(|query| (query, old.sql(query)));
+    let before =
+        [SETTINGS, RULES, UNLOGGED_ROWS, OUTSIDER_ACCESS].map(|query| (query, old.sql(query)));
     let role = old.sql(&format!("{lock}; {POSTGRES_ROLE}"));
     old.stop();
     cluster.must(&["cluster", "adopt", "--yes"]).await;
@@ -109,6 +114,8 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     start();
     old.sql(&format!("ALTER ROLE postgres PASSWORD '{SUPERUSER_PASSWORD}'"));
     old.sql("CREATE ROLE dba LOGIN SUPERUSER PASSWORD 'dba'");
+    old.sql("CREATE ROLE outsider; CREATE ROLE quorate_rewind ROLE outsider");
+    old.sql("CREATE ROLE quorate_replication ROLE outsider");
     old.sql("CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 10)");
     old.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
     old.sql("ALTER DATABASE postgres SET role = pg_signal_backend");
