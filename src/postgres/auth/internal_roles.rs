@@ -41,6 +41,9 @@ pub(crate) const RESTRICTED_FUNCTION_COUNT: usize = 4;
 /// Keeps the rest of a query string from firing event triggers, which may fail under our `search_path`.
 pub(crate) const NO_TRIGGERS: &str = "SET LOCAL session_replication_role = replica;";
 
+/// Condition that the row `r` of `pg_roles` has members.
+const HAS_MEMBERS: &str = "EXISTS (SELECT FROM pg_catalog.pg_auth_members WHERE roleid = r.oid)";
+
 /// Returns SQL that installs the language of `DO`, which some servers have dropped.
 pub fn install_plpgsql_sql() -> String {
     format!("{NO_TRIGGERS} CREATE EXTENSION IF NOT EXISTS plpgsql;")
@@ -97,27 +100,48 @@ impl InternalRole<'_> {
 /// the agent's own superuser role. The existing role is never made a superuser, because its
 /// creator, its members and anyone with its password would become one too.
 fn evict_agent_impostor_sql() -> String {
+    evict_sql(AGENT_ROLE, "NOT rolsuper")
+}
+
+/// Returns SQL that drops or renames a role that has members and cannot read the server's files
+/// yet. Its members would inherit that privilege.
+pub(crate) fn evict_group_without_file_access_sql(name: &str) -> String {
+    let function = "'pg_catalog.pg_read_binary_file(text)'";
+    let has_access = format!("pg_catalog.has_function_privilege(r.oid, {function}, 'EXECUTE')");
+    evict_sql(name, &format!("{HAS_MEMBERS} AND NOT {has_access}"))
+}
+
+/// Returns SQL that frees a name if its row `r` of `pg_roles` meets `condition`. The role is dropped,
+/// or renamed if something depends on it.
+fn evict_sql(name: &str, condition: &str) -> String {
+    let (role, name) = (quote::identifier(name), quote::literal(name));
+    let row = format!("FROM pg_catalog.pg_roles r WHERE rolname = {name}");
     format!(
-        "DO $$BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = '{AGENT_ROLE}' AND NOT \
-         rolsuper) THEN BEGIN DROP ROLE \"{AGENT_ROLE}\"; EXCEPTION WHEN OTHERS THEN EXECUTE \
-         pg_catalog.format('ALTER ROLE \"{AGENT_ROLE}\" RENAME TO %I', '{AGENT_ROLE}_' || (SELECT oid FROM \
-         pg_catalog.pg_roles WHERE rolname = '{AGENT_ROLE}')); END; END IF; END$$;"
+        "DO $$BEGIN IF EXISTS (SELECT {row} AND {condition}) THEN BEGIN DROP ROLE {role}; \
+         EXCEPTION WHEN OTHERS THEN EXECUTE pg_catalog.format('ALTER ROLE %I RENAME TO %I', \
+         {name}, {name} || '_' || (SELECT oid {row})); END; END IF; END$$;"
     )
 }
 
 /// Returns idempotent statements that create or repair our roles, one per line. Run them in the
 /// database `postgres`.
 pub fn setup_statements(credentials: &Credentials) -> Vec<String> {
-    let mut all = vec![install_plpgsql_sql(), evict_agent_impostor_sql()];
+    let (replication, rewind) = (credentials.replication.user(), credentials.rewind.user());
+    let mut all = vec![
+        install_plpgsql_sql(),
+        evict_agent_impostor_sql(),
+        // Members could use the attribute after `SET ROLE`.
+        evict_sql(replication, &format!("{HAS_MEMBERS} AND NOT rolreplication")),
+        evict_group_without_file_access_sql(rewind),
+    ];
     for role in roles(credentials) {
         all.extend([role.create_sql(), role.alter_sql()]);
     }
-    let rewind = credentials.rewind.user();
     for function in REWIND_FUNCTIONS.iter().take(RESTRICTED_FUNCTION_COUNT) {
         all.push(grant_function(function, rewind));
     }
     // PUBLIC has CONNECT by default, but that can be revoked.
-    for user in [credentials.replication.user(), rewind] {
+    for user in [replication, rewind] {
         all.push(grant_connect(user));
     }
     all

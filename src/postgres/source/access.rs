@@ -45,6 +45,8 @@ impl SourceSession {
 
     /// Creates or repairs a role that may stream, clone and rewind.
     pub async fn create_follower_role(&self, name: &str, verifier: &str) -> Result<(), Error> {
+        let evict = internal_roles::evict_group_without_file_access_sql(name);
+        self.query(&(internal_roles::install_plpgsql_sql() + &evict)).await?;
         let (role, verifier) = (quote::identifier(name), quote::literal(verifier));
         let verb = if self.password_verifier(name).await?.is_some() { "ALTER" } else { "CREATE" };
         let sql = format!(
