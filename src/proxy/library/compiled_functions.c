@@ -136,9 +136,7 @@ read_declarations(Function *function)
 	version += standard_conforming_strings;
 	if (version != function->version)
 	{
-		bool		is_null;
-		Datum		source = SysCacheGetAttr(PROCOID, row, Anum_pg_proc_prosrc, &is_null);
-		List	   *names = list_declared_names(TextDatumGetCString(source));
+		List	   *names = list_declared_names(read_source(row));
 
 		list_free_deep(function->names);
 		function->names = names;
@@ -348,25 +346,6 @@ void
 note_created_function(Oid id)
 {
 	created_function = id;
-}
-
-/* Whether the function's calls must pass through begin_call() and end_call(). */
-bool
-may_compile(Oid id)
-{
-	HeapTuple	row = SearchSysCache1(PROCOID, ObjectIdGetDatum(id));
-	Form_pg_proc function;
-	bool		result;
-
-	if (!HeapTupleIsValid(row))
-		return false;
-	function = (Form_pg_proc) GETSTRUCT(row);
-	if (function->prolang == ClanguageId)
-		result = strcmp(NameStr(function->proname), "plpgsql_validator") == 0;
-	else
-		result = function->prolang != INTERNALlanguageId && function->prolang != SQLlanguageId;
-	ReleaseSysCache(row);
-	return result;
 }
 
 static void

@@ -112,6 +112,19 @@ static const struct
 	{"pg_try_advisory_", 0},
 };
 
+/* What the hooks need to know about a function. */
+typedef struct
+{
+	Oid			id;
+	/* The value of "code_version" for which this holds. */
+	uint64		code_version;
+	/* The flags that a call raises, and whether it is an event. */
+	int			flags;
+	bool		is_event;
+	/* Whether its calls must pass through begin_call() and end_call(). */
+	bool		may_compile;
+} FunctionTraits;
+
 static uint64 events;
 static int	flags;
 /* Whether the settings may differ from the list in "settings". */
@@ -120,8 +133,8 @@ static StringInfoData settings;
 static TimestampTz reload_time;
 /* Extension names, each between commas. */
 static char *stateless_extensions;
-/* A cache of the C functions that belong to these. */
-static Oid	stateless_functions[256];
+/* Advances whenever a function, rule or language changes. */
+static uint64 code_version = 1;
 static bool is_active = true;
 /* Whether the client's transaction may have called set_config. */
 static bool calls_set_config;
@@ -163,57 +176,40 @@ count_event(void)
 }
 
 static void
-note_volatile_builtin(const char *name)
+examine_volatile_builtin(FunctionTraits *traits, const char *name)
 {
 	for (size_t i = 0; i < lengthof(known_functions); i++)
 	{
 		if (starts_with(name, known_functions[i].prefix))
 		{
-			raise_flags(known_functions[i].flags);
+			traits->flags = known_functions[i].flags;
 			return;
 		}
 	}
-	count_event();
+	traits->is_event = true;
 }
 
 static bool
 is_of_stateless_extension(Oid function)
 {
-	Oid		   *cached = &stateless_functions[function % lengthof(stateless_functions)];
+	char	   *name = get_extension_name(getExtensionOfObject(ProcedureRelationId, function));
 
-	if (*cached != function)
-	{
-		char	   *name = get_extension_name(getExtensionOfObject(ProcedureRelationId, function));
-
-		if (name == NULL || strstr(stateless_extensions, psprintf(",%s,", name)) == NULL)
-			return false;
-		*cached = function;
-	}
-	return true;
+	return name && strstr(stateless_extensions, psprintf(",%s,", name));
 }
 
 /* A SET clause is undone, but can leave a placeholder or a seed. */
-static void
-note_set_clauses(HeapTuple function)
+static bool
+has_lasting_set_clause(HeapTuple function)
 {
 	bool		is_null;
 	Datum		clauses = SysCacheGetAttr(PROCOID, function, Anum_pg_proc_proconfig, &is_null);
 	ArrayType  *array;
 
 	if (is_null)
-		return;
-	array = DatumGetArrayTypePCopy(clauses);
-	if (ARR_NDIM(array) == 1 && ARR_DIMS(array)[0] == 1 && !ARR_HASNULL(array))
-	{
-		char	   *clause = text_to_cstring((text *) ARR_DATA_PTR(array));
-
-		if (!starts_with(clause, "search_path="))
-			raise_flags(TOUCHED_SETTINGS);
-		pfree(clause);
-	}
-	else
-		raise_flags(TOUCHED_SETTINGS);
-	pfree(array);
+		return false;
+	array = DatumGetArrayTypeP(clauses);
+	return ARR_NDIM(array) != 1 || ARR_DIMS(array)[0] != 1 || ARR_HASNULL(array) ||
+		!starts_with(text_to_cstring((text *) ARR_DATA_PTR(array)), "search_path=");
 }
 
 static Oid
@@ -230,51 +226,108 @@ language_handler(Oid language)
 	return handler;
 }
 
-/*
- * Records that a function may run in this transaction. The body of an SQL or
- * PL/pgSQL function passes through the hooks itself.
- */
-static void
-note_function(Oid id)
+char *
+read_source(HeapTuple function)
 {
-	HeapTuple	row;
-	Form_pg_proc function;
+	bool		is_null;
+	Datum		source = SysCacheGetAttr(PROCOID, function, Anum_pg_proc_prosrc, &is_null);
 
-	if (flags & RAN_UNKNOWN_CODE)
-		return;
-	check_stack_depth();
-	row = SearchSysCache1(PROCOID, ObjectIdGetDatum(id));
-	if (!HeapTupleIsValid(row))
-	{
-		raise_flags(RAN_UNKNOWN_CODE);
-		return;
-	}
-	function = (Form_pg_proc) GETSTRUCT(row);
-	if (id < FirstNormalObjectId)
+	return is_null ? "" : TextDatumGetCString(source);
+}
+
+static FunctionTraits get_traits(Oid id);
+
+static void
+inherit_effects(FunctionTraits *traits, Oid callee)
+{
+	FunctionTraits inherited = get_traits(callee);
+
+	traits->flags = inherited.flags;
+	traits->is_event = inherited.is_event;
+}
+
+/* The body of an SQL or PL/pgSQL function passes through the hooks itself. */
+static void
+examine_function(FunctionTraits *traits, HeapTuple row)
+{
+	Form_pg_proc function = (Form_pg_proc) GETSTRUCT(row);
+
+	if (traits->id < FirstNormalObjectId)
 	{
 		if (function->prolang == INTERNALlanguageId && function->provolatile == PROVOLATILE_VOLATILE)
-			note_volatile_builtin(NameStr(function->proname));
+			examine_volatile_builtin(traits, NameStr(function->proname));
 	}
 	else if (function->prolang == ClanguageId)
 	{
-		if (!is_of_stateless_extension(id))
-			raise_flags(RAN_UNKNOWN_CODE);
+		if (!is_of_stateless_extension(traits->id))
+			traits->flags = RAN_UNKNOWN_CODE;
 		else if (function->provolatile != PROVOLATILE_IMMUTABLE)
-			raise_flags(USED_SEQUENCE | TOUCHED_SETTINGS);
+			traits->flags = USED_SEQUENCE | TOUCHED_SETTINGS;
 	}
 	else if (function->prolang == INTERNALlanguageId)
 	{
-		bool		is_null;
-		Datum		symbol = SysCacheGetAttr(PROCOID, row, Anum_pg_proc_prosrc, &is_null);
-
 		/* The executor announces the parts of an aggregate. */
 		if (function->prokind != PROKIND_AGGREGATE)
-			note_function(is_null ? InvalidOid : fmgr_internal_function(TextDatumGetCString(symbol)));
+			inherit_effects(traits, fmgr_internal_function(read_source(row)));
 	}
 	else if (function->prolang >= FirstNormalObjectId)
-		note_function(language_handler(function->prolang));
-	note_set_clauses(row);
+		inherit_effects(traits, language_handler(function->prolang));
+	if (has_lasting_set_clause(row))
+		traits->flags |= TOUCHED_SETTINGS;
+	if (function->prolang == ClanguageId)
+		traits->may_compile = strcmp(NameStr(function->proname), "plpgsql_validator") == 0;
+	else
+		traits->may_compile = function->prolang != INTERNALlanguageId && function->prolang != SQLlanguageId;
+}
+
+static FunctionTraits
+read_traits(Oid id)
+{
+	/* A lookup can process invalidations, and the result is then outdated at once. */
+	FunctionTraits traits = {.id = id, .code_version = code_version};
+	MemoryContext scratch;
+	MemoryContext caller;
+	HeapTuple	row;
+
+	check_stack_depth();
+	row = SearchSysCache1(PROCOID, ObjectIdGetDatum(id));
+	if (!HeapTupleIsValid(row))
+		return (FunctionTraits) {.flags = RAN_UNKNOWN_CODE};
+	/* The caller's context may last as long as its query. */
+	scratch = AllocSetContextCreate(CurrentMemoryContext, "quorate_pool", ALLOCSET_DEFAULT_SIZES);
+	caller = MemoryContextSwitchTo(scratch);
+	examine_function(&traits, row);
+	MemoryContextSwitchTo(caller);
+	MemoryContextDelete(scratch);
 	ReleaseSysCache(row);
+	return traits;
+}
+
+static FunctionTraits
+get_traits(Oid id)
+{
+	static FunctionTraits cache[1024];
+	FunctionTraits *cached = &cache[id % lengthof(cache)];
+
+	if (cached->id != id || cached->code_version != code_version)
+	{
+		FunctionTraits traits = read_traits(id);
+
+		*cached = traits;
+	}
+	return *cached;
+}
+
+/* Records that a function may run in this transaction. */
+static FunctionTraits
+note_function(Oid id)
+{
+	FunctionTraits traits = get_traits(id);
+
+	raise_flags(traits.flags);
+	if (traits.is_event)
+		count_event();
+	return traits;
 }
 
 static bool
@@ -400,8 +453,9 @@ on_object_access(ObjectAccessType access, Oid catalog, Oid id, int part, void *a
 static bool
 on_function_lookup(Oid id)
 {
-	note_function(id);
-	return (next_needs_fmgr && next_needs_fmgr(id)) || may_compile(id);
+	FunctionTraits traits = note_function(id);
+
+	return (next_needs_fmgr && next_needs_fmgr(id)) || traits.may_compile;
 }
 
 /*
@@ -582,7 +636,7 @@ on_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId pare
 static void
 on_code_change(Datum argument, int cache, uint32 hash)
 {
-	memset(stateless_functions, 0, sizeof(stateless_functions));
+	code_version++;
 	count_event();
 }
 
@@ -737,6 +791,7 @@ _PG_init(void)
 	RegisterXactCallback(on_transaction, NULL);
 	RegisterSubXactCallback(on_subtransaction, NULL);
 	CacheRegisterSyscacheCallback(PROCOID, on_code_change, 0);
+	CacheRegisterSyscacheCallback(LANGOID, on_code_change, 0);
 	CacheRegisterSyscacheCallback(RULERELNAME, on_code_change, 0);
 
 	/* Nothing fails from here on, so a backend that reports has all hooks. */

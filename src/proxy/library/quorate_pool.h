@@ -1,4 +1,5 @@
 /* What the library's files share. The server's symbols and those of all libraries are in one namespace. */
+#include "access/htup.h"
 #include "fmgr.h"
 #include "utils/guc_tables.h"
 
@@ -6,6 +7,7 @@
 
 /* quorate_pool.c */
 extern struct config_generic *find_setting(const char *name);
+extern char *read_source(HeapTuple function);
 
 /* catalog_stamp.c */
 extern void define_catalog_stamp(void);
@@ -21,7 +23,6 @@ extern uint64 hash_declared_objects(List *names);
 
 /* compiled_functions.c */
 extern void init_compiled_functions(void);
-extern bool may_compile(Oid function);
 extern void note_created_function(Oid function);
 extern void begin_call(FmgrInfo *function);
 extern void end_call(FmgrInfo *function, bool has_failed);
