@@ -399,20 +399,35 @@ check_nested_set(VariableSetStmt *set)
 	}
 }
 
+#if PG_VERSION_NUM < 160000
+/* The order in which guc.c keeps the settings. pg_strcasecmp() differs for bytes beyond ASCII. */
+static int
+compare_setting_name(const void *key, const void *element)
+{
+	const char *name = key;
+	const char *other = (*(struct config_generic *const *) element)->name;
+
+	for (; *name && *other; name++, other++)
+	{
+		int			difference = (char) pg_ascii_tolower(*name) - (char) pg_ascii_tolower(*other);
+
+		if (difference != 0)
+			return difference;
+	}
+	return (*name != '\0') - (*other != '\0');
+}
+#endif
+
 struct config_generic *
 find_setting(const char *name)
 {
 #if PG_VERSION_NUM >= 160000
 	return find_option(name, false, true, ERROR);
 #else
-	struct config_generic **all = get_guc_variables();
+	struct config_generic **found = bsearch(name, get_guc_variables(), GetNumConfigOptions(), sizeof(*found),
+											compare_setting_name);
 
-	for (int i = GetNumConfigOptions() - 1; i >= 0; i--)
-	{
-		if (pg_strcasecmp(all[i]->name, name) == 0)
-			return all[i];
-	}
-	return NULL;
+	return found ? *found : NULL;
 #endif
 }
 
