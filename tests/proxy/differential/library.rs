@@ -236,3 +236,48 @@ fn a_skipped_parse_leaves_the_unnamed_statement_of_a_client_that_has_moved() {
     exchange(&mut client, &[bind("missing"), parse("SELECT 'skipped'"), Request::Sync]);
     assert_eq!(exchange(&mut client, &execute), ask(&mut cluster.admin, "SELECT 'own'"));
 }
+
+/// Runs the first query of each case on every backend. A new client then runs the other statements
+/// in a transaction that has already begun, so the proxy cannot prepare the backend for them.
+fn assert_no_earlier_plans(schema: &str, cases: &[(&str, &[&str])]) {
+    let Some(mut cluster) = start_cluster(false) else { return };
+    let direct = cluster.prepare_run(Port::Direct);
+    cluster.admin.query(schema);
+    let backend = "SELECT pg_backend_pid()";
+    for (earlier, statements) in cases {
+        let run = |endpoint: &Endpoint| {
+            let mut session = connect(endpoint);
+            session.query("BEGIN");
+            let pid = ask(&mut session, backend);
+            let replies: Vec<_> = statements.iter().map(|sql| ask(&mut session, sql)).collect();
+            session.query("ROLLBACK");
+            (pid, replies)
+        };
+        let (_, expected) = run(&direct);
+        assert!(!expected.iter().flatten().any(Reply::is_error), "{expected:?}");
+        let mut rivals = Rivals::start(&cluster);
+        let backends = rivals.run(&[Request::query(backend)]);
+        let planned = rivals.run(&[Request::query(earlier)]);
+        assert!(!planned.iter().flatten().any(Reply::is_error), "{planned:?}");
+        let (pid, replies) = run(&rivals.endpoint);
+        assert!(backends.contains(&pid), "{statements:?} must run on a used backend");
+        assert_eq!(replies, expected, "{statements:?}");
+    }
+}
+
+#[test]
+fn constants_follow_a_setting_that_their_function_changes() {
+    let schema = "CREATE FUNCTION constants(command text) RETURNS text LANGUAGE plpgsql AS $$ \
+        BEGIN EXECUTE command; \
+        RETURN concat(extract(epoch FROM timestamptz '01/02/1970')::int, 1 = NULL); END $$";
+    let unchanged = "SELECT constants('SELECT')";
+    assert_no_earlier_plans(
+        schema,
+        &[
+            (unchanged, &["SELECT constants('SET LOCAL timezone = 13')"]),
+            (unchanged, &["SELECT constants('SET LOCAL transform_null_equals = on')"]),
+            (unchanged, &["SELECT constants($$SELECT set_config('datestyle', 'dmy', true)$$)"]),
+            ("SELECT constants(reverse('31 = enozemit LACOL TES'))", &[unchanged]),
+        ],
+    );
+}
