@@ -93,6 +93,8 @@ static HTAB *functions;
 /* All instances of "functions". */
 static HTAB *valid_instances;
 static uint64 transaction = 1;
+/* The sum over all functions. */
+static int	active_calls;
 static Oid	created_function;
 
 static PGFunction call_handler;
@@ -250,6 +252,13 @@ begin_call(FmgrInfo *call)
 	if (call->fn_extra && !hash_search(valid_instances, &call->fn_extra, HASH_FIND, NULL))
 		call->fn_extra = NULL;
 	function->active_calls++;
+	active_calls++;
+}
+
+bool
+is_in_plpgsql_call(void)
+{
+	return active_calls > 0;
 }
 
 /* PL/pgSQL looks a row type up again after an invalidation, under whatever path the body has set by then. */
@@ -328,6 +337,7 @@ end_call(FmgrInfo *call, bool has_failed)
 		Function   *function = find_function(call->fn_oid);
 
 		function->active_calls--;
+		active_calls--;
 		if (call->fn_extra)
 			note_instance(function, call->fn_extra);
 	}

@@ -19,7 +19,7 @@
  * It also keeps a function from resetting a client's startup value, tells when
  * a query on a standby needs the primary, shows whether stored code has changed
  * (catalog_stamp.c), and has PL/pgSQL functions compiled for each client's path
- * and settings (compiled_functions.c).
+ * and settings (compiled_functions.c, cached_plans.c).
  *
  * The file name needs a new number if the report changes incompatibly, or if
  * the proxy relies on something new.
@@ -453,7 +453,11 @@ on_object_access(ObjectAccessType access, Oid catalog, Oid id, int part, void *a
 	if (access == OAT_FUNCTION_EXECUTE)
 	{
 		note_function(id);
-		calls_set_config |= id == SET_CONFIG_OID && !is_proxy_statement();
+		if (id == SET_CONFIG_OID && !is_proxy_statement())
+		{
+			calls_set_config = true;
+			note_setting_command();
+		}
 		needs_primary |= RecoveryInProgress() && !is_proxy_statement() && depends_on_server(id);
 	}
 	else if (access != OAT_NAMESPACE_SEARCH)
@@ -579,6 +583,8 @@ note_command(Node *command)
 			raise_flags(USED_SEQUENCE);
 			break;
 		case T_VariableSetStmt:
+			if (!is_proxy_statement())
+				note_setting_command();
 			raise_flags(TOUCHED_SETTINGS);
 			break;
 		case T_DeclareCursorStmt:
@@ -797,6 +803,7 @@ _PG_init(void)
 		return;
 
 	init_compiled_functions();
+	init_cached_plans();
 	caller = MemoryContextSwitchTo(TopMemoryContext);
 	stateless_extensions = psprintf(",%s,", extensions);
 	initStringInfo(&settings);

@@ -26,5 +26,10 @@ extern void init_compiled_functions(void);
 extern void note_created_function(Oid function);
 extern void begin_call(FmgrInfo *function);
 extern void end_call(FmgrInfo *function, bool has_failed);
+extern bool is_in_plpgsql_call(void);
+
+/* cached_plans.c */
+extern void init_cached_plans(void);
+extern void note_setting_command(void);
 
 #pragma GCC visibility pop
