@@ -281,3 +281,29 @@ fn constants_follow_a_setting_that_their_function_changes() {
         ],
     );
 }
+
+/// PostgreSQL keeps these plans since version 18. The table keeps the functions from being inlined.
+#[test]
+fn sql_functions_use_no_plans_of_another_client() {
+    let schema = r"
+        CREATE FUNCTION epoch() RETURNS int LANGUAGE sql
+            AS $$ SELECT extract(epoch FROM timestamptz '1970-01-02')::int FROM shadowed $$;
+        CREATE FUNCTION in_zone() RETURNS int LANGUAGE sql SET timezone = 13 AS 'SELECT epoch()';
+        CREATE FUNCTION escaped() RETURNS text LANGUAGE sql AS $$ SELECT 'a\\b' FROM shadowed $$;
+        CREATE FUNCTION kind() RETURNS text LANGUAGE sql AS 'SELECT kind FROM shadowed'";
+    let (epoch, escaped) = ("SELECT epoch()", "SELECT escaped()");
+    assert_no_earlier_plans(
+        schema,
+        &[
+            (epoch, &["SET LOCAL timezone = 13", epoch]),
+            (epoch, &["SELECT set_config('timezone', '13', true), epoch()"]),
+            (epoch, &["SELECT in_zone()"]),
+            (escaped, &["SET LOCAL standard_conforming_strings = off", escaped]),
+            // PostgreSQL plans again for a backend's first temporary table only.
+            (
+                "CREATE TEMP TABLE brief () ON COMMIT DROP; SELECT kind()",
+                &["CREATE TEMP TABLE shadowed AS SELECT 'temporary' AS kind", "SELECT kind()"],
+            ),
+        ],
+    );
+}
