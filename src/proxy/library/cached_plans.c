@@ -1,6 +1,7 @@
 /*
  * Invalidates the cached plans of functions in the cases that
- * compiled_functions.c cannot foresee when a call begins.
+ * compiled_functions.c does not cover: a setting that changes during a call,
+ * and SQL functions, whose plans outlast a query since PostgreSQL 18.
  *
  * ResetPlanCache() would not do: a client's prepared statements must keep their
  * constants. The plans of functions are those that have a parser hook.
@@ -11,42 +12,106 @@
 #include "postgres.h"
 
 #include "access/xact.h"
+#include "executor/functions.h"
 #include "parser/analyze.h"
+#if PG_VERSION_NUM >= 180000
+#include "utils/funccache.h"
+#endif
 #include "utils/plancache.h"
 
 #include "quorate_pool.h"
+
+/* The bits in a set of languages. */
+enum
+{
+	PLPGSQL = 1,
+	SQL = 2,
+};
 
 /* The plan cache's list. */
 static dlist_head *saved_plans;
 
 /* Whether the client's transaction may have run SET or set_config. */
 static bool may_change_settings;
-/* Whether the transaction has invalidated the plans, and must do so again at its end. */
-static bool has_own_plans;
+/* The languages whose plans the transaction has invalidated. */
+static int	own_plans;
+/* The languages whose plans must not outlast the transaction. */
+static int	expiring_plans;
 
 /* The plan cache never invalidates other statements, and could not handle that. */
 static bool
 is_analyzed(CachedPlanSource *plan)
 {
+#if PG_VERSION_NUM >= 180000
+	if (plan->analyzed_parse_tree)
+		return query_requires_rewrite_plan(plan->analyzed_parse_tree);
+#endif
 	return plan->raw_parse_tree && analyze_requires_snapshot(plan->raw_parse_tree);
 }
 
 /* Like any invalidation, this is safe at any time, and cannot fail. */
 static void
-invalidate_plans(void)
+invalidate_plans(int languages)
 {
 	dlist_iter	at;
 
 	dlist_foreach(at, saved_plans)
 	{
 		CachedPlanSource *plan = dlist_container(CachedPlanSource, node, at.cur);
+		int			language = plan->parserSetup == (ParserSetupHook) sql_fn_parser_setup ? SQL : PLPGSQL;
 
-		if (plan->parserSetup == NULL || !is_analyzed(plan))
+		if (plan->parserSetup == NULL || !(languages & language))
+			continue;
+#if PG_VERSION_NUM >= 180000
+
+		/*
+		 * The last statement points to its function, which keeps the strings
+		 * as they were scanned. One that is in use would never be freed.
+		 */
+		if (language == SQL && plan->postRewriteArg && ((CachedFunction *) plan->postRewriteArg)->use_count == 0)
+			((CachedFunction *) plan->postRewriteArg)->fn_xmin = InvalidTransactionId;
+#endif
+		if (!is_analyzed(plan))
 			continue;
 		plan->is_valid = false;
 		if (plan->gplan)
 			plan->gplan->is_valid = false;
 	}
+}
+
+/* The languages whose plans may be made or used before any other check. */
+static int
+languages_in_use(void)
+{
+	return (PG_VERSION_NUM >= 180000 ? SQL : 0) | (is_in_plpgsql_call() ? PLPGSQL : 0);
+}
+
+static void
+take_over_plans(int languages)
+{
+	if (languages & ~own_plans)
+		invalidate_plans(languages & ~own_plans);
+	own_plans |= languages;
+	expiring_plans |= languages;
+}
+
+/* Runs before a query uses an SQL function, and after the function's SET clauses have taken effect. */
+void
+check_sql_plans(void)
+{
+#if PG_VERSION_NUM >= 180000
+	static uint64 planned_schema;
+	static uint64 planned_settings;
+	uint64		schema = count_schema_changes();
+	uint64		settings = hash_parser_settings();
+
+	if (schema != planned_schema)
+		invalidate_plans(SQL);
+	if (settings != planned_settings)
+		take_over_plans(SQL);
+	planned_schema = schema;
+	planned_settings = settings;
+#endif
 }
 
 /* Leaves out the proxy's statements, and SET clauses, which are undone before their caller continues. */
@@ -59,13 +124,8 @@ note_setting_command(void)
 static void
 on_setting_change(void)
 {
-	if (!may_change_settings)
-		return;
-	if (is_in_plpgsql_call() && !has_own_plans)
-	{
-		invalidate_plans();
-		has_own_plans = true;
-	}
+	if (may_change_settings)
+		take_over_plans(languages_in_use());
 }
 
 static void
@@ -74,12 +134,12 @@ on_transaction_end(XactEvent event, void *argument)
 	if (event != XACT_EVENT_COMMIT && event != XACT_EVENT_ABORT && event != XACT_EVENT_PREPARE)
 		return;
 	may_change_settings = false;
-	/* A procedure continues with its settings after a commit. */
-	if (has_own_plans && !is_in_plpgsql_call())
-	{
-		invalidate_plans();
-		has_own_plans = false;
-	}
+	/* A procedure continues with its settings and plans after a commit. */
+	if (is_in_plpgsql_call())
+		return;
+	if (expiring_plans)
+		invalidate_plans(expiring_plans);
+	own_plans = expiring_plans = 0;
 }
 
 #define SAME_VALUE(a, b) ((a) == (b))

@@ -101,7 +101,7 @@ static PGFunction call_handler;
 static PGFunction validator;
 static PLpgSQL_function *(*compile) (FunctionCallInfo call, bool is_validator);
 
-static uint64
+uint64
 hash_parser_settings(void)
 {
 	uint64		hash = 0;

@@ -123,6 +123,7 @@ typedef struct
 	bool		is_event;
 	/* Whether its calls must pass through begin_call() and end_call(). */
 	bool		may_compile;
+	bool		is_sql;
 } FunctionTraits;
 
 static uint64 events;
@@ -274,10 +275,11 @@ examine_function(FunctionTraits *traits, HeapTuple row)
 		inherit_effects(traits, language_handler(function->prolang));
 	if (has_lasting_set_clause(row))
 		traits->flags |= TOUCHED_SETTINGS;
+	traits->is_sql = function->prolang == SQLlanguageId;
 	if (function->prolang == ClanguageId)
 		traits->may_compile = strcmp(NameStr(function->proname), "plpgsql_validator") == 0;
 	else
-		traits->may_compile = function->prolang != INTERNALlanguageId && function->prolang != SQLlanguageId;
+		traits->may_compile = function->prolang != INTERNALlanguageId && !traits->is_sql;
 }
 
 static FunctionTraits
@@ -327,6 +329,8 @@ note_function(Oid id)
 	raise_flags(traits.flags);
 	if (traits.is_event)
 		count_event();
+	if (traits.is_sql)
+		check_sql_plans();
 	return traits;
 }
 

@@ -27,9 +27,11 @@ extern void note_created_function(Oid function);
 extern void begin_call(FmgrInfo *function);
 extern void end_call(FmgrInfo *function, bool has_failed);
 extern bool is_in_plpgsql_call(void);
+extern uint64 hash_parser_settings(void);
 
 /* cached_plans.c */
 extern void init_cached_plans(void);
 extern void note_setting_command(void);
+extern void check_sql_plans(void);
 
 #pragma GCC visibility pop
