@@ -307,3 +307,37 @@ fn sql_functions_use_no_plans_of_another_client() {
         ],
     );
 }
+
+const RELATIVE_TIMES: &str = "
+CREATE FUNCTION compiled() RETURNS timestamptz LANGUAGE plpgsql AS $$ BEGIN RETURN 'now'::timestamptz; END $$;
+CREATE FUNCTION planned() RETURNS timestamptz LANGUAGE sql AS $$ SELECT 'Now()'::timestamptz FROM shadowed $$;
+CREATE FUNCTION inlined() RETURNS timestamptz LANGUAGE sql AS $$ SELECT lower('[now,)'::tstzrange) $$;
+CREATE FUNCTION inlining() RETURNS timestamptz LANGUAGE plpgsql AS 'BEGIN RETURN inlined(); END'";
+
+#[test]
+fn a_function_keeps_no_relative_time_of_another_client() {
+    let [compiled, planned, inlining] =
+        ["SELECT compiled() = now()", "SELECT planned() = now()", "SELECT inlining() = now()"];
+    assert_no_earlier_plans(
+        RELATIVE_TIMES,
+        &[(compiled, &[compiled]), (planned, &[planned]), (inlining, &[inlining])],
+    );
+}
+
+#[test]
+fn a_shared_statement_keeps_no_relative_time_of_an_inlined_function() {
+    let Some(mut cluster) = start_cluster(false) else { return };
+    cluster.prepare_run(Port::Direct);
+    cluster.admin.query(RELATIVE_TIMES);
+    let sql = "SELECT inlined() = now()".to_owned();
+    let parse = [Request::Parse { name: "s", sql }, Request::Sync];
+    let bind = Request::Bind { portal: "", statement: "s", argument: None, binary: false };
+    let execute = [bind, Request::Execute { portal: "", rows: 0 }, Request::Sync];
+    let mut rivals = Rivals::start(&cluster);
+    let mut session = connect(&rivals.endpoint);
+    exchange(&mut session, &parse);
+    rivals.run(&parse);
+    rivals.wait_for_skips();
+    rivals.run(&execute);
+    assert_eq!(exchange(&mut session, &execute), ask(&mut cluster.admin, "SELECT true"));
+}

@@ -245,3 +245,16 @@ async fn a_function_that_changes_its_path_passes_on_no_row_type() {
     run(&b, "SELECT public.price('b')").await;
     assert_eq!(value_or_sqlstate(&a, "SELECT public.price('a')").await, "100");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_word_outside_a_constant_keeps_the_plans() {
+    let body = "DECLARE today text := 'known at now()'; BEGIN /* 'tomorrow' */ \
+        RAISE DEBUG 'it is now %', now(); RETURN public.clock(); END";
+    let setup = format!("{}; {}", planned_at(), create_function("wordy() RETURNS text", body));
+    let Some(pooled) = start_with(&setup).await else { return };
+    let (client, call) = (connect_app(pooled.port).await, "SELECT public.wordy()");
+    let first = value_or_sqlstate(&client, call).await;
+    assert!(first.contains(':'), "{first}");
+    pooled.interpose().await;
+    assert_eq!(value_or_sqlstate(&client, call).await, first);
+}
