@@ -114,6 +114,13 @@ check_sql_plans(void)
 #endif
 }
 
+/* Keeps the constants of an SQL function from the next transaction. Any plan may have inlined them. */
+void
+expire_plans(void)
+{
+	expiring_plans |= languages_in_use();
+}
+
 /* Leaves out the proxy's statements, and SET clauses, which are undone before their caller continues. */
 void
 note_setting_command(void)

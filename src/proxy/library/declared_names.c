@@ -8,20 +8,12 @@
 #include "catalog/namespace.h"
 #include "catalog/pg_type.h"
 #include "common/hashfn.h"
-#include "parser/scanner.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/syscache.h"
 
 #include "quorate_pool.h"
-
-/* The grammar's header is not installed. PL/pgSQL relies on these numbers too. */
-enum
-{
-	IDENT = 258,
-	UIDENT = 259,
-};
 
 typedef struct
 {
@@ -71,20 +63,29 @@ keep_names(List *names)
 	return kept;
 }
 
+/* The scanner returns keywords as IDENT. */
+core_yyscan_t
+start_scanner(const char *source, core_yy_extra_type *state)
+{
+	static const ScanKeywordList no_keywords = {0};
+	core_yyscan_t scanner = scanner_init(source, state, &no_keywords, NULL);
+
+	/* The compiler sends these warnings. */
+	state->escape_string_warning = false;
+	return scanner;
+}
+
 /* The result lasts until list_free_deep(). The scanner leaves garbage in the current memory context. */
 List *
 list_declared_names(const char *source)
 {
-	static const ScanKeywordList no_keywords = {0};
 	List	   *names = NIL;
 	Section		section = IN_STATEMENTS;
 	core_yy_extra_type state;
-	core_yyscan_t scanner = scanner_init(source, &state, &no_keywords, NULL);
+	core_yyscan_t scanner = start_scanner(source, &state);
 	core_YYSTYPE value;
 	int			location;
 
-	/* The compiler sends these warnings. */
-	state.escape_string_warning = false;
 	for (int token, previous = 0; (token = core_yylex(&value, &location, scanner)); previous = token)
 	{
 		bool		is_word = token == IDENT && source[location] != '"' && previous != '.';

@@ -124,6 +124,8 @@ typedef struct
 	/* Whether its calls must pass through begin_call() and end_call(). */
 	bool		may_compile;
 	bool		is_sql;
+	/* Whether it is an SQL function that may have a constant such as 'now'. */
+	bool		has_relative_time;
 } FunctionTraits;
 
 static uint64 events;
@@ -276,6 +278,10 @@ examine_function(FunctionTraits *traits, HeapTuple row)
 	if (has_lasting_set_clause(row))
 		traits->flags |= TOUCHED_SETTINGS;
 	traits->is_sql = function->prolang == SQLlanguageId;
+	traits->has_relative_time = traits->is_sql && has_relative_time(read_source(row));
+	/* With this flag, the proxy passes on no prepared statement, whose plan may have inlined the constant. */
+	if (traits->has_relative_time)
+		traits->flags |= TOUCHED_SETTINGS;
 	if (function->prolang == ClanguageId)
 		traits->may_compile = strcmp(NameStr(function->proname), "plpgsql_validator") == 0;
 	else
@@ -331,6 +337,8 @@ note_function(Oid id)
 		count_event();
 	if (traits.is_sql)
 		check_sql_plans();
+	if (traits.has_relative_time)
+		expire_plans();
 	return traits;
 }
 

@@ -1,7 +1,17 @@
 /* What the library's files share. The server's symbols and those of all libraries are in one namespace. */
 #include "access/htup.h"
 #include "fmgr.h"
+#include "parser/scanner.h"
 #include "utils/guc_tables.h"
+
+/* The scanner's tokens. The grammar's header is not installed, and PL/pgSQL relies on these numbers too. */
+enum
+{
+	IDENT = 258,
+	UIDENT = 259,
+	SCONST = 261,
+	USCONST = 262,
+};
 
 #pragma GCC visibility push(hidden)
 
@@ -18,8 +28,12 @@ extern uint64 count_catalog_changes(void);
 extern uint64 count_schema_changes(void);
 
 /* declared_names.c */
+extern core_yyscan_t start_scanner(const char *source, core_yy_extra_type *state);
 extern List *list_declared_names(const char *source);
 extern uint64 hash_declared_objects(List *names);
+
+/* relative_times.c */
+extern bool has_relative_time(const char *source);
 
 /* compiled_functions.c */
 extern void init_compiled_functions(void);
@@ -33,5 +47,6 @@ extern uint64 hash_parser_settings(void);
 extern void init_cached_plans(void);
 extern void note_setting_command(void);
 extern void check_sql_plans(void);
+extern void expire_plans(void);
 
 #pragma GCC visibility pop
