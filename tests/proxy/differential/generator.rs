@@ -70,6 +70,10 @@ impl Generator {
 
     pub fn next_step(&mut self) -> Option<Step> {
         self.steps += 1;
+        if self.steps == 1 && self.features.contains(&Feature::Functions) {
+            let action = Action::Administer(include_str!("functions.sql").to_owned());
+            return Some(Step { client: 0, action });
+        }
         if self.steps <= RANDOM_STEPS {
             return Some(self.random_step());
         }

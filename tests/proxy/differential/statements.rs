@@ -35,11 +35,12 @@ pub enum Feature {
     RoleChanges,
     StartupOptions,
     ComputedNames,
+    Functions,
 }
 
 use Feature::*;
 
-pub const OPTIONAL_FEATURES: [Feature; 25] = [
+pub const OPTIONAL_FEATURES: [Feature; 26] = [
     Settings,
     CustomSettings,
     HiddenSettings,
@@ -65,6 +66,7 @@ pub const OPTIONAL_FEATURES: [Feature; 25] = [
     RoleChanges,
     StartupOptions,
     ComputedNames,
+    Functions,
 ];
 
 #[derive(Clone, Copy)]
@@ -285,6 +287,9 @@ const COMPUTED_NAMES: &[Template] = &[
     sql("SELECT recall('{x|y}'), count(*) FROM remembered"),
 ];
 
+/// `functions.sql` defines these.
+const FUNCTIONS: &[Template] = &[sql("SELECT order_of_#()"), sql("SELECT new_year_of_#()")];
+
 fn templates(feature: Feature) -> &'static [Template] {
     match feature {
         Basic | Extended | Pipelines | TrailingFlush | Cancel | Disconnects => BASIC,
@@ -308,6 +313,7 @@ fn templates(feature: Feature) -> &'static [Template] {
         RoleChanges => IDENTITY,
         StartupOptions => STARTUP_OPTIONS,
         ComputedNames => COMPUTED_NAMES,
+        Functions => FUNCTIONS,
     }
 }
 
