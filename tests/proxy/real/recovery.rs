@@ -166,6 +166,7 @@ impl Failover {
 impl RawClient {
     /// Sends messages that are separated by `|`. Each is its type, followed by the text of a Query,
     /// `name:text` for a Parse, `statement` or `portal:statement` for a Bind, or the portal for an Execute.
+    /// A Describe is for the unnamed portal, or for the statement whose name follows an `S`.
     async fn start(&mut self, script: &str) {
         let encode = |part: &str| {
             let (tag, rest) = (part.as_bytes()[0], part[1..].trim());
@@ -174,6 +175,7 @@ impl RawClient {
                 frontend::PARSE => format!("{}\0\0\0", rest.replacen(':', "\0", 1)),
                 frontend::BIND if rest.contains(':') => rest.replace(':', "\0") + "\0\0\0\0\0\0\0",
                 frontend::BIND => format!("\0{rest}\0\0\0\0\0\0\0"),
+                frontend::DESCRIBE if rest.starts_with('S') => format!("{rest}\0"),
                 frontend::DESCRIBE | frontend::CLOSE => "P\0".to_owned(),
                 frontend::EXECUTE => format!("{rest}\0\0\0\0\0"),
                 _ => String::new(),

@@ -158,6 +158,90 @@ async fn a_statement_with_other_result_types_is_not_restored() {
     }
 }
 
+/// Changes the type of `t.k`, and waits until `count` sessions have left the old primary.
+async fn retype_and_fail_over(failover: &Failover, count: u64) {
+    let alter = "ALTER TABLE t ALTER k TYPE real";
+    failover.admin.batch_execute(alter).await.expect(alter);
+    flush_wal(&failover.admin).await;
+    until_replayed(&failover.old, &failover.new).await;
+    failover.promote().await;
+    failover.activate();
+    until("the sessions leave the old primary", async || {
+        failover.counters().moved + failover.counters().ended == count
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn result_types_are_checked_however_they_were_described() {
+    let schema = "INSERT INTO t VALUES (1); CREATE TABLE u AS TABLE t";
+    let failover = Failover::start(false, schema).await;
+    let direct = SocketAddr::from(([127, 0, 0, 1], failover.old.port));
+    let wide = format!("P s:SELECT {}k FROM @|D Ss|S", "0 AS a_long_column_name, ".repeat(600));
+    // The batches before and after the state is captured, and the request after the failover.
+    // `@` stands for the table.
+    let cases = [
+        ("P :TABLE @|D S|S", "S", "B|E|S"),
+        ("Q", "P :TABLE @|B|D|E|S", "B|E|S"),
+        ("P :TABLE @|S", "D S|S", "B|E|S"),
+        ("P s:TABLE @|S", "D Ss|S", "B s|E|S"),
+        ("P s:TABLE @|S", "B s|D|E|S", "B s|E|S"),
+        ("Q", "P s:TABLE @|P other:SELECT|D Ss|S", "B s|E|S"),
+        ("Q", "P s:(TABLE @)|D Ss|S", "B s|E|S"),
+        ("Q PREPARE s AS TABLE @", "D Ss|S", "B s|E|S"),
+        (wide.as_str(), "S", "B s|E|S"),
+    ];
+    let mut sessions = Vec::new();
+    for table in ["t", "u"] {
+        for (first, second, request) in cases {
+            let [first, second] = [first, second].map(|batch| batch.replace('@', table));
+            let oracle = RawClient::after(direct, &first).await;
+            let client = RawClient::after(failover.proxy.rw, &first).await;
+            sessions.push((oracle, client, first, second, request));
+        }
+    }
+    failover.capture().await;
+    for (oracle, client, _, second, _) in &mut sessions {
+        assert_eq!(client.run(second).await, oracle.run(second).await, "{second}");
+    }
+    retype_and_fail_over(&failover, sessions.len() as u64).await;
+    let mut wrong = Vec::new();
+    for (mut oracle, mut client, first, second, request) in sessions {
+        let expected = match oracle.run(request).await.as_str() {
+            // Sessions rarely use their unnamed statement again, so only that is lost.
+            "[0A000]<I>" if request == "B|E|S" => "[26000]<I>".to_owned(),
+            "[0A000]<I>" => "[57P01]".to_owned(),
+            replies => replies.to_owned(),
+        };
+        let replies = client.run(request).await;
+        if replies != expected {
+            wrong.push(format!("{first:.40}, {second}: {replies} instead of {expected}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migrated_statement_keeps_its_described_parameter_types() {
+    let failover = Failover::start(false, "").await;
+    let direct = SocketAddr::from(([127, 0, 0, 1], failover.old.port));
+    let mut clients = Vec::new();
+    for name in ["", "s"] {
+        let prepare = format!("P {name}:INSERT INTO t VALUES ($1)|D S{name}|S");
+        for port in [direct, failover.proxy.rw] {
+            clients.push((RawClient::after(port, &prepare).await, name));
+        }
+    }
+    retype_and_fail_over(&failover, 2).await;
+    for (mut client, name) in clients {
+        // One parameter in binary format: the `int4` 1.
+        let bind = format!("\0{name}\0\0\x01\0\x01\0\x01\0\0\0\x04\0\0\0\x01\0\0");
+        client.send(&[(frontend::BIND, bind.as_bytes())]).await;
+        assert_eq!(client.run("E|S").await, "2C<I>", "{name}");
+        assert_eq!(client.run("Q SELECT FROM t WHERE k <> 1").await, "TC<I>", "{name}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rest_of_a_lost_copy_is_ignored() {
     let failover = Failover::start(false, "").await;
