@@ -15,6 +15,7 @@ pub(crate) mod snapshot;
 mod statements;
 mod upgrade_move;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -640,18 +641,16 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             RelayEvent::StateQueried(rows) => {
                 session.record_state(rows);
                 session.publish_mobility(port);
-                session.prepare_for_upgrade(port, &port.cluster.snapshot());
+                session.schedule_description(port, &port.cluster.snapshot());
                 0
             }
             RelayEvent::DescriptionDue => {
-                session.describe_statements();
+                session.describe_statements(&port.cluster.snapshot());
                 0
             }
             RelayEvent::Described(types) => {
                 (session.state_deadline, session.relay.is_description_due) = (None, false);
-                if let Some(state) = session.captured_state() {
-                    state.set_result_types(types);
-                }
+                session.relay.statements.described.answered(types);
                 0
             }
             RelayEvent::ReadyToMove
@@ -767,7 +766,7 @@ impl DedicatedSession {
             let may_follow = !snapshot.cluster.departing.is_empty() && !snapshot.holds_statements();
             self.registration.control.status.needs_primary(may_follow);
         }
-        self.prepare_for_upgrade(port, snapshot);
+        self.schedule_description(port, snapshot);
         self.relay.wants_move = match upgrade_move::must_leave(self, snapshot) {
             true => migration::unmovable_reason(self).is_none(),
             false => reader_move::should_move(self, port, snapshot),
@@ -865,25 +864,31 @@ impl DedicatedSession {
         self.registration.control.status.unmovable_reason(bound);
     }
 
-    /// Has the result types of the prepared statements read while the old major version still runs.
-    fn prepare_for_upgrade(&mut self, port: &ProxyPort, routes: &RouteSnapshot) {
+    /// Returns the statements whose result types must be read while this server still runs.
+    fn lacking_types(&self, routes: &RouteSnapshot) -> Vec<String> {
         let state = self.migration.as_ref().and_then(|migration| migration.state.as_ref());
-        self.relay.is_description_due =
-            routes.upgrade_hold.is_some() && state.is_some_and(SessionSnapshot::lacks_result_types);
+        let (described, is_upgrade) =
+            (&self.relay.statements.described, routes.upgrade_hold.is_some());
+        state.map(|state| state.lacking_types(described, is_upgrade)).unwrap_or_default()
+    }
+
+    fn schedule_description(&mut self, port: &ProxyPort, routes: &RouteSnapshot) {
+        self.relay.is_description_due = !self.lacking_types(routes).is_empty();
         if port.kind == PortKind::Ro {
             self.publish_mobility(port);
         }
     }
 
-    fn describe_statements(&mut self) {
-        match self.migration.as_ref().and_then(|migration| migration.state.as_ref()) {
-            Some(state) if state.lacks_result_types() => {
-                let (messages, count) = state.describe_messages();
-                self.relay.describe_statements(messages, count);
-                self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
-            }
-            _ => self.relay.is_description_due = false,
+    fn describe_statements(&mut self, routes: &RouteSnapshot) {
+        let names = self.lacking_types(routes);
+        if names.is_empty() {
+            self.relay.is_description_due = false;
+            return;
         }
+        let messages = names.iter().flat_map(|name| snapshot::describe_and_sync(name)).collect();
+        self.relay.describe_statements(messages, names.len());
+        self.relay.statements.described.asked = names;
+        self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
     }
 
     fn query_state(&mut self) {
@@ -909,8 +914,11 @@ impl DedicatedSession {
         if let Some(state) = migration.state.as_mut().filter(|state| state.was_asked_for_mark) {
             state.delivery_mark = state.delivery_mark.take().or(earlier_mark);
         }
-        if let Some(state) = &mut migration.state {
-            state.described_types.clone_from(&self.relay.statements.described.by_name);
+        // The state of a pinned session may omit statements.
+        if let Some(state) = migration.state.as_ref().filter(|state| state.pin_reason.is_none()) {
+            let names: BTreeSet<_> =
+                state.all_statements().map(|(name, _)| name.as_bytes()).collect();
+            self.relay.statements.described.captured(|name| names.contains(name));
         }
         let (state, status) = (migration.state.as_ref(), &self.registration.control.status);
         self.relay

@@ -22,6 +22,11 @@ enum QueryPurpose {
     /// Runs a batch whose result does not matter.
     Command,
     Barrier(Barrier),
+    /// Prepares and describes the unnamed statement, and closes it if it has other result types.
+    Unnamed {
+        expected: ResultTypes,
+        has_changed: bool,
+    },
     /// Reads the result types of prepared statements, each in a batch of its own.
     Describe {
         described: Vec<Option<ResultTypes>>,
@@ -64,6 +69,10 @@ impl OwnQuery {
 
     pub(crate) fn command() -> Self {
         Self::new(QueryPurpose::Command, 1)
+    }
+
+    pub(crate) fn unnamed(expected: ResultTypes) -> Self {
+        Self::new(QueryPurpose::Unnamed { expected, has_changed: true }, 1)
     }
 
     pub(crate) fn barrier(barrier: Barrier) -> Self {
@@ -120,6 +129,11 @@ impl OwnQuery {
             }
             match &mut self.purpose {
                 QueryPurpose::Barrier(barrier) => barrier.observe(tag, body),
+                QueryPurpose::Unnamed { expected, has_changed } => {
+                    if matches!(tag, backend::ROW_DESCRIPTION | backend::NO_DATA) {
+                        *has_changed = result_types(body) != *expected;
+                    }
+                }
                 QueryPurpose::Describe { described, current } => match tag {
                     backend::ROW_DESCRIPTION | backend::NO_DATA => {
                         *current = Some(result_types(body));
@@ -138,15 +152,25 @@ impl OwnQuery {
     fn complete(&mut self) -> QueryProgress {
         match &self.purpose {
             QueryPurpose::State(name) if self.has_failed => {
-                let close =
-                    message(frontend::CLOSE, &[&[target::STATEMENT], &name[..], b"\0"].concat());
+                let close = close_and_sync(name);
                 (self.purpose, self.awaited) = (QueryPurpose::Cleanup, 1);
-                QueryProgress::Send([close, message(frontend::SYNC, b"")].concat())
+                QueryProgress::Send(close)
+            }
+            QueryPurpose::Unnamed { has_changed: true, .. } => {
+                (self.purpose, self.awaited) = (QueryPurpose::Command, 1);
+                QueryProgress::Send(close_and_sync(b""))
             }
             QueryPurpose::State(_) => QueryProgress::State(Some(std::mem::take(&mut self.rows))),
             QueryPurpose::Cleanup => QueryProgress::State(None),
-            QueryPurpose::Barrier(_) | QueryPurpose::Command => QueryProgress::Complete,
+            QueryPurpose::Barrier(_) | QueryPurpose::Unnamed { .. } | QueryPurpose::Command => {
+                QueryProgress::Complete
+            }
             QueryPurpose::Describe { described, .. } => QueryProgress::Described(described.clone()),
         }
     }
+}
+
+fn close_and_sync(statement: &[u8]) -> Vec<u8> {
+    let close = message(frontend::CLOSE, &[&[target::STATEMENT], statement, b"\0"].concat());
+    [close, message(frontend::SYNC, b"")].concat()
 }

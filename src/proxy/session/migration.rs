@@ -19,6 +19,7 @@ use tracing::debug;
 use crate::auth::login::{self, LoginFailure, ServerRole};
 use crate::message_stream::MessageStream;
 use crate::recovery::{CommitProbe, InterruptedSession, LossCause, NOTIFICATION_GAP};
+use crate::session::described_types::DescribedResults;
 use crate::session::registry::{SessionControl, signals};
 use crate::session::relay::{MigrationLoss, Relay, enter_failed_transaction, run_internal_query};
 use crate::session::snapshot::SessionSnapshot;
@@ -226,7 +227,7 @@ async fn reconnect_to_primary(
     loss: MigrationLoss,
 ) -> Result<(), Option<ErrorResponse>> {
     let deadline = port.deadline();
-    let (names, mut last_error) = (session.setting_names(), None);
+    let (tracked, mut last_error) = (session.tracked_state(), None);
     let mark = session
         .captured_state()
         .filter(|state| state.listens())
@@ -246,7 +247,7 @@ async fn reconnect_to_primary(
         let (role, is_upgraded) = (ServerRole::Primary, generation != session.backend.generation);
         let attempt = timeout(
             RESTORE_TIMEOUT,
-            restore_session(port, &server.address, (migration, &names), loss, role, is_upgraded),
+            restore_session(port, &server.address, (migration, &tracked), loss, role, is_upgraded),
         );
         let authenticated = tokio::select! {
             authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("timed out".to_owned()))),
@@ -307,9 +308,17 @@ pub(super) struct RestoredSession {
     timeline: Option<u64>,
 }
 
+/// What the relay has learned about a session from its messages.
+pub(super) struct TrackedState {
+    names: SettingNames,
+    results: DescribedResults,
+}
+
 impl DedicatedSession {
-    pub(super) fn setting_names(&self) -> SettingNames {
-        self.relay.tracker.as_ref().map(|tracker| tracker.names.clone()).unwrap_or_default()
+    pub(super) fn tracked_state(&self) -> TrackedState {
+        let names = self.relay.tracker.as_ref().map(|tracker| tracker.names.clone());
+        let results = self.relay.statements.described.results.clone();
+        TrackedState { names: names.unwrap_or_default(), results }
     }
 
     /// Continues the session on the server connection that it was restored on.
@@ -353,7 +362,7 @@ pub(super) async fn read_timeline(
 pub(super) async fn restore_session(
     port: &ProxyPort,
     address: &str,
-    (migration, names): (&MigrationState, &SettingNames),
+    (migration, tracked): (&MigrationState, &TrackedState),
     loss: MigrationLoss,
     role: ServerRole,
     is_upgraded: bool,
@@ -370,10 +379,10 @@ pub(super) async fn restore_session(
     let (mut for_client, server) =
         (std::mem::take(&mut backend.startup_messages), &mut backend.server);
     let timeline = read_timeline(port, role, server, &mut for_client).await?;
-    hidden_settings::verify(port, (address, role, server), migration, names).await?;
+    hidden_settings::verify(port, (address, role, server), migration, &tracked.names).await?;
     let state = match &migration.state {
         Some(state) if is_upgraded => {
-            Some(state.restore_on_new_version(server, &mut for_client).await?)
+            Some(state.restore_on_new_version(&tracked.results, server, &mut for_client).await?)
         }
         state => {
             let (messages, answers) =
@@ -384,7 +393,7 @@ pub(super) async fn restore_session(
                 return Err(ErrorResponse::primary_changed(text.to_owned()).into());
             }
             if let Some(state) = state {
-                state.verify_result_types(server, &mut for_client).await?;
+                state.verify_result_types(&tracked.results, server, &mut for_client).await?;
             }
             None
         }

@@ -105,7 +105,7 @@ async fn try_move(session: &mut DedicatedSession, port: &ProxyPort) -> Option<()
     if routes.generation != session.backend.generation {
         return None;
     }
-    let names = session.setting_names();
+    let tracked = session.tracked_state();
     let (target, restored) = loop {
         let target = port.cluster.choose_read_server(&routes, &tried)?;
         let address = &target.server.address;
@@ -114,7 +114,7 @@ async fn try_move(session: &mut DedicatedSession, port: &ProxyPort) -> Option<()
         let restored = restore_session(
             port,
             address,
-            (migration, &names),
+            (migration, &tracked),
             MigrationLoss::Nothing,
             role,
             false,

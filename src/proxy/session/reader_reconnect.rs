@@ -7,14 +7,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::login::{LoginFailure, ServerRole, server_lost};
 use crate::session::migration::{
-    RESTORE_TIMEOUT, RestoredSession, restore_session, wait_for_interruption,
+    RESTORE_TIMEOUT, RestoredSession, TrackedState, restore_session, wait_for_interruption,
 };
 use crate::session::reader_move::{catches_up, last_replayed};
 use crate::session::relay::{MigrationLoss, enter_failed_transaction};
 use crate::session::{
     ChosenBackend, DedicatedSession, MigrationState, ProxyPort, choose_backend, no_server_error,
 };
-use crate::sql::setting_names::SettingNames;
 
 /// Delay before the servers are tried again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -27,13 +26,13 @@ pub(super) async fn reconnect(
     loss: MigrationLoss,
     is_lost: bool,
 ) -> Result<(), Option<ErrorResponse>> {
-    let names = session.setting_names();
+    let tracked = session.tracked_state();
     let DedicatedSession { relay, registration, backend, migration, .. } = &mut *session;
     let Some(migration) = migration.as_deref() else { return Err(None) };
     let (target, restored) = tokio::select! {
         biased;
         end = wait_for_interruption(relay, &registration.control) => return Err(end),
-        found = find_server(port, backend, (migration, &names), loss, is_lost) => found.map_err(Some)?,
+        found = find_server(port, backend, (migration, &tracked), loss, is_lost) => found.map_err(Some)?,
     };
     session.adopt(target, restored, loss);
     Ok(())
@@ -42,7 +41,7 @@ pub(super) async fn reconnect(
 async fn find_server(
     port: &ProxyPort,
     old: &ChosenBackend,
-    (migration, names): (&MigrationState, &SettingNames),
+    (migration, tracked): (&MigrationState, &TrackedState),
     loss: MigrationLoss,
     is_lost: bool,
 ) -> Result<(ChosenBackend, RestoredSession), ErrorResponse> {
@@ -75,7 +74,7 @@ async fn find_server(
             let mut restored = restore_session(
                 port,
                 &target.address,
-                (migration, names),
+                (migration, tracked),
                 MigrationLoss::Nothing,
                 role,
                 is_upgraded,

@@ -28,6 +28,7 @@ use crate::recovery::{CommitProbe, LostTransaction, ProbeStep, RequestLog};
 use crate::routing::read_consistency::ReadWatermark;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
+use crate::session::described_types::DescribedTypes;
 use crate::session::long_statement::StatementAssembler;
 use crate::session::protocol_state::ProtocolState;
 use crate::session::registry::{SessionControl, signals};
@@ -521,12 +522,12 @@ impl Relay {
             }
             if !protocol.is_busy() {
                 guard.all_answered();
-                statements.described.all_answered();
+                statements.described.all_answered(protocol.in_transaction());
                 trace.iter_mut().for_each(|trace| trace.all_answered(protocol.in_transaction()));
             }
             ScanAction::Pass
         };
-        let needs_body = |tag| is_probing || needs_body(tag);
+        let needs_body = |tag| is_probing || needs_body(tag) || DescribedTypes::needs_body(tag);
         let length = match ready!(down.receive(cx, (server, client), buffer, needs_body, inspect)) {
             Ok(length) => length,
             Err(StopReason::ReceiverClosed) => return Poll::Ready(Err(RelayEvent::ClientClosed)),
@@ -722,7 +723,7 @@ impl Relay {
         loss: MigrationLoss,
     ) {
         self.server = server.stream;
-        self.statements.described.all_answered();
+        self.statements.described.all_answered(false);
         self.guard.discard_held();
         self.withheld = Withheld::default();
         if self.internal_query.take().is_some() {
@@ -746,9 +747,9 @@ impl Relay {
             self.request.close();
         }
         if loss == MigrationLoss::Nothing
-            && let Some(messages) = self.statements.restore_unnamed()
+            && let Some((query, messages)) = self.statements.restore_unnamed()
         {
-            self.start_internal_query(OwnQuery::command(), messages);
+            self.start_internal_query(query, messages);
         }
     }
 

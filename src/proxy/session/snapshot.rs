@@ -6,7 +6,7 @@
 
 mod new_version;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{frontend, target};
@@ -14,12 +14,13 @@ use quorate_pgwire::quote;
 use quorate_pgwire::sql::split_cstring;
 
 use crate::recovery::DeliveryMark;
+use crate::session::described_types::DescribedTypes;
 use crate::session::statements::ParsedStatements;
 use crate::sql::prepared;
 use crate::sql::session_tracker::SessionTracker;
 use crate::sql::statement_effects::StatementEffect;
 
-pub(crate) use new_version::{result_types, unrestorable};
+pub(crate) use new_version::{describe_and_sync, result_types, unrestorable};
 
 /// The type OIDs of a statement's result columns.
 pub(crate) type ResultTypes = Vec<u32>;
@@ -138,10 +139,6 @@ pub(crate) struct SessionSnapshot {
     /// The SQL `PREPARE` statements, each after the name that it defines.
     sql: Vec<(String, String)>,
     statements: Vec<ParsedStatement>,
-    /// The result types of `statements`, which are read only before a major version upgrade.
-    result_types: Vec<Option<ResultTypes>>,
-    /// The result types that the client was told, by statement name.
-    pub(super) described_types: BTreeMap<Vec<u8>, ResultTypes>,
     channels: Vec<String>,
     pub(super) was_asked_for_mark: bool,
     pub(super) delivery_mark: Option<DeliveryMark>,
@@ -220,6 +217,25 @@ impl SessionSnapshot {
         }
     }
 
+    /// Returns the names of the statements whose result types the server must be asked for.
+    pub(super) fn lacking_types(
+        &self,
+        described: &DescribedTypes,
+        is_upgrade: bool,
+    ) -> Vec<String> {
+        let parsed = self.statements.iter().map(|(name, ..)| (name, is_upgrade));
+        let all = parsed.chain(self.sql.iter().map(|(name, _)| (name, false)));
+        all.filter(|(name, needs_all)| described.lacks(name, *needs_all))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Returns the name and the text of each prepared statement, including those from SQL `PREPARE`.
+    pub(super) fn all_statements(&self) -> impl Iterator<Item = (&str, &str)> {
+        let parsed = self.statements.iter().map(|(name, sql, _)| (name.as_str(), sql.as_str()));
+        parsed.chain(self.sql.iter().map(|(name, sql)| (name.as_str(), sql.as_str())))
+    }
+
     pub(super) fn listens(&self) -> bool {
         !self.channels.is_empty()
     }
@@ -237,12 +253,11 @@ impl SessionSnapshot {
         let string = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
         let decode = |(name, source)| {
             let (text, types) = split_cstring(source);
+            let types = statements.described.parameter_types(name).unwrap_or(types);
             let types = types.get(2..)?.as_chunks().0.iter().copied().map(u32::from_be_bytes);
             Some((string(name)?, string(text)?, types.collect()))
         };
         self.statements = statements.named().map(decode).collect::<Option<_>>()?;
-        self.result_types.clear();
-        self.described_types.clone_from(&statements.described.by_name);
         Some(())
     }
 

@@ -8,6 +8,7 @@ use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, frontend, target};
 use quorate_pgwire::sql::{split_cstring, truncate_name};
 
+use crate::backend::own_query::OwnQuery;
 use crate::message_stream::messages;
 use crate::recovery::{REQUEST_BYTES_MAX, StatementTexts};
 use crate::session::described_types::DescribedTypes;
@@ -127,18 +128,29 @@ impl ParsedStatements {
             described: std::mem::take(&mut self.described),
             ..Self::default()
         };
-        self.described.by_name.retain(|name, _| self.named.contains_key(name));
     }
 
     pub(super) fn named(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.named.iter().map(|(name, source)| (&name[..], &source[..]))
     }
 
-    /// Returns the batch that prepares the unnamed statement again.
-    pub(super) fn restore_unnamed(&self) -> Option<Vec<u8>> {
-        self.text(b"")?;
-        let parse = message(frontend::PARSE, &[&[0], &self.unnamed[..]].concat());
-        Some([parse, message(frontend::SYNC, b"")].concat())
+    /// Returns the query that prepares the unnamed statement again, and its messages.
+    ///
+    /// Clients rarely use that statement again, so one whose result types may have changed is
+    /// dropped, and the session continues.
+    pub(super) fn restore_unnamed(&self) -> Option<(OwnQuery, Vec<u8>)> {
+        let text = self.text(b"")?;
+        let types = self.described.parameter_types(b"").unwrap_or(split_cstring(&self.unnamed).1);
+        let mut batch = message(frontend::PARSE, &[&b"\0"[..], text, b"\0", types].concat());
+        let query = match self.described.results.get(&b""[..]) {
+            Some(known) => {
+                batch.extend(message(frontend::DESCRIBE, &[target::STATEMENT, 0]));
+                OwnQuery::unnamed(known.clone()?)
+            }
+            None => OwnQuery::command(),
+        };
+        batch.extend(message(frontend::SYNC, b""));
+        Some((query, batch))
     }
 }
 

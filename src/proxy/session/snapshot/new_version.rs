@@ -12,11 +12,12 @@
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, field, frontend, target};
-use quorate_pgwire::sql::split_cstring;
+use quorate_pgwire::sql::{Lexer, split_cstring};
 
 use super::{ResultTypes, SessionSnapshot, query_message};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::message_stream::MessageStream;
+use crate::session::described_types::DescribedResults;
 use crate::session::relay::MAX_RESPONSE_BYTES;
 
 /// Number of requests that are sent before their replies are read. More could fill the socket
@@ -33,50 +34,50 @@ pub(crate) fn result_types(body: &[u8]) -> ResultTypes {
     types
 }
 
-fn describe_and_sync(name: &str) -> Vec<u8> {
+pub(crate) fn describe_and_sync(name: &str) -> Vec<u8> {
     let describe = [&[target::STATEMENT], name.as_bytes(), b"\0"].concat();
     [message(frontend::DESCRIBE, &describe), message(frontend::SYNC, b"")].concat()
 }
 
+/// Returns why a client that has the `known` result types of a statement could misread its rows.
+fn mismatch(
+    name: &str,
+    known: Option<&ResultTypes>,
+    found: Option<&ResultTypes>,
+) -> Option<String> {
+    let problem = match (known, found) {
+        (Some(_), _) if known == found => return None,
+        (Some(_), _) => "have changed",
+        // Without a result, there is nothing to misread.
+        (None, Some(found)) if found.is_empty() => return None,
+        (None, _) => "could not be compared",
+    };
+    Some(format!("the result types of prepared statement \"{name}\" {problem}"))
+}
+
 impl SessionSnapshot {
-    /// Checks whether there are statements whose result types the server was not asked for yet.
-    pub(crate) fn lacks_result_types(&self) -> bool {
-        self.result_types.len() < self.statements.len()
-    }
-
-    /// Returns the messages that ask for the statements' result types, and the number of
-    /// ReadyForQuery replies to expect.
-    pub(crate) fn describe_messages(&self) -> (Vec<u8>, usize) {
-        let messages = self.statements.iter().flat_map(|(name, ..)| describe_and_sync(name));
-        (messages.collect(), self.statements.len())
-    }
-
-    /// Records the replies to [`Self::describe_messages`].
-    pub(crate) fn set_result_types(&mut self, types: Vec<Option<ResultTypes>>) {
-        self.result_types = types;
-    }
-
     /// Checks that the statements restored on `server` have the result types that the client knows.
     /// DDL can change them without an upgrade.
-    pub(crate) async fn verify_result_types(
+    pub(in crate::session) async fn verify_result_types(
         &self,
+        results: &DescribedResults,
         server: &mut MessageStream,
         for_client: &mut Vec<u8>,
     ) -> Result<(), LoginFailure> {
         let (mut described, mut requests) = (Vec::new(), Vec::new());
-        for (name, ..) in &self.statements {
-            if let Some(types) = self.described_types.get(name.as_bytes()) {
-                described.push((name, types));
+        for (name, sql) in self.all_statements() {
+            // The result of a FETCH is that of whichever cursor has its name.
+            if let Some(known) = results.get(name.as_bytes())
+                && !Lexer::new(sql.as_bytes(), false).next().is_some_and(|word| word.is("fetch"))
+            {
+                described.push((name, known));
                 requests.push(describe_and_sync(name));
             }
         }
         let outcomes = run_requests(server, &requests, for_client).await?;
-        for ((name, types), outcome) in described.into_iter().zip(outcomes) {
-            if outcome.as_ref() != Ok(types) {
-                let text = format!(
-                    "the session cannot be migrated: the result types of prepared statement \
-                     \"{name}\" have changed"
-                );
+        for ((name, known), outcome) in described.into_iter().zip(outcomes) {
+            if let Some(reason) = mismatch(name, known.as_ref(), outcome.as_ref().ok()) {
+                let text = format!("the session cannot be migrated: {reason}");
                 return Err(ErrorResponse::primary_changed(text).into());
             }
         }
@@ -86,8 +87,9 @@ impl SessionSnapshot {
     /// Restores this state in a new session, and returns it without the statements that the server
     /// has rejected. Messages for the client are appended to `for_client`. The caller sets the
     /// deadline.
-    pub(crate) async fn restore_on_new_version(
+    pub(in crate::session) async fn restore_on_new_version(
         &self,
+        results: &DescribedResults,
         server: &mut MessageStream,
         for_client: &mut Vec<u8>,
     ) -> Result<Self, LoginFailure> {
@@ -98,7 +100,6 @@ impl SessionSnapshot {
             return Err(unrestorable(&error).into());
         }
         let mut restored = Self { sql: Vec::new(), statements: Vec::new(), ..self.clone() };
-        restored.result_types.clear();
 
         let prepares: Vec<_> = self.sql.iter().map(|(_, sql)| query_message(sql)).collect();
         for ((name, sql), outcome) in
@@ -109,29 +110,21 @@ impl SessionSnapshot {
                 Err(error) => for_client.extend(dropped_warning(sql, &error)),
             }
         }
+        restored.verify_result_types(results, server, for_client).await?;
 
         let request = |statement: &super::ParsedStatement| {
             [super::parse_message(statement), describe_and_sync(&statement.0)].concat()
         };
         let parses: Vec<_> = self.statements.iter().map(request).collect();
         let outcomes = run_requests(server, &parses, for_client).await?;
-        for (index, (statement, outcome)) in self.statements.iter().zip(outcomes).enumerate() {
+        for (statement, outcome) in self.statements.iter().zip(outcomes) {
             let (name, sql, _) = statement;
-            let problem = match (outcome, self.result_types.get(index).and_then(Option::as_ref)) {
-                (Err(error), _) => {
-                    for_client.extend(dropped_warning(sql, &error));
-                    continue;
-                }
-                // Without a result, there is nothing to misread.
-                (Ok(types), known) if known.map_or(types.is_empty(), |known| *known == types) => {
-                    restored.statements.push(statement.clone());
-                    continue;
-                }
-                (Ok(_), Some(_)) => "have changed",
-                (Ok(_), None) => "could not be compared",
-            };
-            let reason = format!("the result types of prepared statement \"{name}\" {problem}");
-            return Err(unrestorable(&reason).into());
+            let known = results.get(name.as_bytes()).and_then(Option::as_ref);
+            match outcome.map(|found| mismatch(name, known, Some(&found))) {
+                Ok(None) => restored.statements.push(statement.clone()),
+                Ok(Some(reason)) => return Err(unrestorable(&reason).into()),
+                Err(error) => for_client.extend(dropped_warning(sql, &error)),
+            }
         }
         Ok(restored)
     }
