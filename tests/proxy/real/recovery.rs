@@ -1,6 +1,7 @@
 //! A failover with requests in flight, for the tests of resending, commit outcomes and listeners.
 
 mod listeners;
+mod login_defaults;
 mod outcomes;
 mod resending;
 mod tracking;

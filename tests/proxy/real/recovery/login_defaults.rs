@@ -1,0 +1,126 @@
+//! A session keeps the defaults that its role and its database had at its login.
+
+use super::*;
+use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
+use crate::settings::{connect_with, run};
+
+const SCHEMA: &str = "CREATE SCHEMA a; CREATE SCHEMA b; \
+    CREATE TABLE a.origin AS SELECT 'a'::text AS name; CREATE TABLE b.origin AS SELECT 'b'::text AS name; \
+    GRANT USAGE ON SCHEMA a, b TO PUBLIC; GRANT SELECT ON a.origin, b.origin TO PUBLIC";
+const FIRST_DEFAULTS: &str = "CREATE ROLE owner ROLE app; ALTER ROLE app SET search_path = a; \
+    ALTER DATABASE postgres SET app.tenant = 'database'; ALTER ROLE app SET app.tenant = 'ä \\ 1'; \
+    ALTER ROLE app SET IntervalStyle = iso_8601";
+/// They change, add and remove defaults.
+const CHANGES: [&str; 2] = [
+    "ALTER ROLE app SET search_path = b; ALTER ROLE app RESET app.tenant; \
+     ALTER DATABASE postgres SET TimeZone = 'Asia/Tokyo'; ALTER ROLE app RESET IntervalStyle; \
+     ALTER ROLE app SET work_mem = '3MB'; ALTER ROLE app SET app.empty = ''",
+    "ALTER ROLE app SET role = owner; ALTER DATABASE postgres RESET app.tenant; \
+     ALTER ROLE app IN DATABASE postgres SET default_transaction_isolation = 'repeatable read'",
+];
+const STATE: &str = "SELECT concat_ws('|', name, current_user, current_setting('app.tenant', true), \
+    current_setting('TimeZone'), interval '1 day', current_setting('transaction_isolation')) FROM origin";
+
+/// A session through the proxy, and a direct one that has logged in at the same time.
+struct Pair {
+    proxied: Client,
+    direct: Client,
+}
+
+impl Pair {
+    async fn connect(port: SocketAddr, server: &Postgres, options: &str) -> Pair {
+        let direct = connect_with(([127, 0, 0, 1], server.port).into(), options).await;
+        Pair { proxied: connect_with(port, options).await, direct }
+    }
+
+    async fn compare(&self, when: &str) {
+        for sql in ["SELECT", "RESET ALL; RESET ROLE"] {
+            run(&self.proxied, sql).await;
+            run(&self.direct, sql).await;
+            let expected = value_or_sqlstate(&self.direct, STATE).await;
+            assert!(expected.contains('|'), "{expected}");
+            assert_eq!(value_or_sqlstate(&self.proxied, STATE).await, expected, "{when}: {sql}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooled_sessions_keep_the_defaults_of_their_logins() {
+    for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
+        let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
+        pooled.administer(SCHEMA).await;
+        let mut pairs = Vec::new();
+        for change in [FIRST_DEFAULTS, CHANGES[0], CHANGES[1]] {
+            pooled.administer(change).await;
+            for options in ["", "-c search_path=b", "-c TimeZone=Europe/Berlin"] {
+                pairs.push(Pair::connect(pooled.port, &pooled.primary, options).await);
+            }
+            for pair in pairs.iter().rev().chain(&pairs) {
+                pair.compare(change).await;
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn migrated_sessions_keep_the_defaults_of_their_logins() {
+    let failover = Failover::start(false, "").await;
+    run(&failover.admin, SCHEMA).await;
+    let mut pairs = Vec::new();
+    for change in [FIRST_DEFAULTS, CHANGES[0], CHANGES[1]] {
+        run(&failover.admin, change).await;
+        for port in &failover.ports[..2] {
+            for options in ["", "-c search_path=b"] {
+                pairs.push(Pair::connect(*port, &failover.old, options).await);
+            }
+        }
+    }
+    until_replayed(&failover.old, &failover.new).await;
+    failover.promote().await;
+    failover.activate();
+    until("the dedicated sessions migrate", async || failover.counters().moved >= 6).await;
+    for pair in &pairs {
+        pair.compare("after the failover").await;
+    }
+}
+
+/// No startup option makes a setting undefined again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_does_not_get_a_new_custom_setting() {
+    let failover = Failover::start(false, "").await;
+    let (mut terminated, mut unaffected) = (Vec::new(), Vec::new());
+    for port in &failover.ports[..2] {
+        terminated.push(RawClient::connect(*port).await);
+        unaffected.push(connect_with(*port, "-c app.tenant=own").await);
+    }
+    run(&failover.admin, "ALTER ROLE app SET app.tenant = 'other'").await;
+    until_replayed(&failover.old, &failover.new).await;
+    failover.promote().await;
+    failover.activate();
+    until("the dedicated sessions leave the old primary", async || {
+        failover.counters().moved + failover.counters().ended >= 2
+    })
+    .await;
+    for mut client in terminated {
+        assert_eq!(client.run("Q SHOW app.tenant").await, "[57P01]");
+    }
+    for client in unaffected {
+        assert_eq!(value_or_sqlstate(&client, "SHOW app.tenant").await, "own");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn defaults_are_kept_without_access_to_their_catalog() {
+    let failover = Failover::start(false, "").await;
+    run(&failover.admin, SCHEMA).await;
+    let setup =
+        "REVOKE SELECT ON pg_db_role_setting FROM PUBLIC; ALTER ROLE app SET search_path = a";
+    run(&failover.admin, setup).await;
+    let pair = Pair::connect(failover.proxy.rw, &failover.old, "").await;
+    run(&failover.admin, "ALTER ROLE app SET search_path = b").await;
+    until_replayed(&failover.old, &failover.new).await;
+    failover.promote().await;
+    failover.activate();
+    until("the session migrates", async || failover.counters().moved == 1).await;
+    pair.compare("after the failover").await;
+}
