@@ -135,7 +135,8 @@ pub(crate) struct DedicatedSession {
 pub(crate) struct MigrationState {
     pub(crate) startup: StartupMessage,
     pub(crate) keys: Credentials,
-    /// The role and the database of the session's last server connection.
+    /// The role and the database of the session's last server connection, and the defaults of its
+    /// first one.
     identity: LoginIdentity,
     scanner: Arc<Scanner>,
     /// Session state as last reported by the server; `None` if unknown.

@@ -6,6 +6,7 @@
 //! server, and keeps the SCRAM keys, the MD5 hash or the cleartext password if it can. The server's
 //! reported role is checked before the client is told that the login succeeded.
 
+mod defaults;
 mod identity;
 mod password;
 mod server;
@@ -36,6 +37,7 @@ use crate::message_stream::MessageStream;
 use crate::session::ProxyPort;
 use crate::stream::PeerTrust;
 
+pub(crate) use self::defaults::LoginDefaults;
 pub(crate) use self::identity::{DATABASE_OID_MAJOR, LoginIdentity, unidentified};
 pub(crate) use self::password::{unverifiable, verify_password};
 pub(crate) use self::server::{
@@ -200,8 +202,9 @@ pub(crate) async fn authenticate_client(
         authenticated.identity = LoginIdentity::query(&mut authenticated.server).await?;
     }
     // Without an identity, the proxy could not tell whether another login reaches the same role.
-    if let Some((keys, identity)) = authenticated.keys.take().zip(authenticated.identity) {
-        authenticated.keys = Some(assign_role(port, start, keys, identity.role, proved.as_mut())?);
+    let role = authenticated.identity.as_ref().map(|identity| identity.role);
+    if let Some((keys, role)) = authenticated.keys.take().zip(role) {
+        authenticated.keys = Some(assign_role(port, start, keys, role, proved.as_mut())?);
     }
     Ok(authenticated)
 }

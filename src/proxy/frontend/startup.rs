@@ -109,6 +109,34 @@ impl StartupMessage {
         &[]
     }
 
+    /// Returns the name and the value of each parameter.
+    pub(crate) fn parameters(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut texts = self.raw[HEADER_BYTES..].split(|b| *b == 0);
+        std::iter::from_fn(move || texts.next().filter(|name| !name.is_empty()).zip(texts.next()))
+    }
+
+    /// Checks whether the message has a setting, whose `name` is in lower case. `None` if that
+    /// depends on `options` that cannot be parsed.
+    pub(crate) fn has_setting(&self, name: &[u8]) -> Option<bool> {
+        if self.parameters().any(|(own, _)| own.eq_ignore_ascii_case(name)) {
+            return Some(true);
+        }
+        let options = parse_options(self.parameter_bytes("options"))?;
+        Some(options.iter().any(|(own, _)| own.as_bytes() == name))
+    }
+
+    /// Checks whether a server would accept the message with this many more bytes.
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        self.raw.len() + bytes <= LENGTH_MAX
+    }
+
+    /// Returns the message with more parameters, given as terminated names and values.
+    pub(crate) fn with_parameters(&self, parameters: &[u8]) -> Self {
+        let body = [&self.raw[4..self.raw.len() - 1], parameters, b"\0"].concat();
+        let raw = [&(body.len() as u32 + 4).to_be_bytes()[..], &body].concat();
+        Self { raw, ..self.clone() }
+    }
+
     /// Returns the value of a startup parameter, or an empty string if it is absent.
     pub(crate) fn parameter(&self, wanted: &str) -> String {
         String::from_utf8_lossy(self.parameter_bytes(wanted)).into_owned()
@@ -140,6 +168,28 @@ impl StartupMessage {
             self.raw[..4].copy_from_slice(&length.to_be_bytes());
         }
     }
+}
+
+/// Parses the parameter `options`; `None` if it has anything but settings.
+pub(crate) fn parse_options(options: &[u8]) -> Option<Vec<(String, String)>> {
+    let (mut words, mut characters) = (vec![String::new()], str::from_utf8(options).ok()?.chars());
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => words.last_mut()?.push(characters.next()?),
+            ' ' | '\t'..='\r' => words.push(String::new()),
+            other => words.last_mut()?.push(other),
+        }
+    }
+    let (mut settings, mut words) = (Vec::new(), words.iter().filter(|word| !word.is_empty()));
+    while let Some(word) = words.next() {
+        let setting = match word.as_str() {
+            "-c" => words.next()?,
+            word => word.strip_prefix("-c").or_else(|| word.strip_prefix("--"))?,
+        };
+        let (name, value) = setting.split_once('=')?;
+        settings.push((name.replace('-', "_").to_ascii_lowercase(), value.to_owned()));
+    }
+    Some(settings)
 }
 
 /// Replication mode of a connection.

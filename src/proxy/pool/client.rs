@@ -118,7 +118,8 @@ pub(super) struct PooledClient {
 /// Serves a client until it disconnects.
 pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: AdmittedClient) {
     let Some(sharing) = &port.pooling else { return };
-    let AdmittedClient { class, generation, keys, open, membership, mut session } = admitted;
+    let AdmittedClient { class, defaults, generation, keys, open, membership, mut session } =
+        admitted;
     session.probe = CommitProbe::new(&port.cluster, &class.start);
     let own_watermark = || (sharing.standby_routing != StandbyRouting::Nothing).then(Arc::default);
     let mut client = PooledClient {
@@ -147,7 +148,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         connector: PoolConnector::new(
             sharing.pools.clone(),
             membership.0.clone(),
-            (class, generation),
+            (class, defaults, generation),
             keys,
         ),
         _membership: membership,

@@ -17,7 +17,8 @@ use super::server::{
     CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
 };
 use crate::auth::credentials::Credentials;
-use crate::auth::login::{DATABASE_OID_MAJOR, LoginFailure};
+use crate::auth::login::{DATABASE_OID_MAJOR, LoginDefaults, LoginFailure};
+use crate::frontend::startup::StartupMessage;
 use crate::reasons::DiscardReason;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::{ProxyPort, no_server_error};
@@ -58,6 +59,11 @@ pub(super) struct PoolConnector {
     pub(super) pools: Arc<Pools>,
     pub(super) group: Arc<PoolGroup>,
     pub(super) class: Arc<ConnectionClass>,
+    /// The startup message of `class` before any setting is detached. It includes those `defaults`
+    /// that the role or the database no longer has.
+    pub(super) start: Arc<StartupMessage>,
+    /// The defaults of the client's login.
+    defaults: Arc<LoginDefaults>,
     /// The generation of the cluster's data in which `class` was read.
     generation: u64,
     pub(super) keys: Credentials,
@@ -81,13 +87,15 @@ impl PoolConnector {
     pub(super) fn new(
         pools: Arc<Pools>,
         group: Arc<PoolGroup>,
-        (class, generation): (Arc<ConnectionClass>, u64),
+        (class, defaults, generation): (Arc<ConnectionClass>, Arc<LoginDefaults>, u64),
         keys: Credentials,
     ) -> Self {
         Self {
             pools,
             group,
+            start: class.start.clone(),
             class,
+            defaults,
             generation,
             keys,
             used: Vec::new(),
@@ -235,6 +243,33 @@ impl PoolConnector {
         )
     }
 
+    /// Returns a new connection, unless the defaults that it has `found` would change the client's
+    /// results. The client then gets a class whose startup message has the old values.
+    fn keep_defaults(
+        &mut self,
+        server: Box<PooledServer>,
+        found: &LoginDefaults,
+    ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
+        // A standby may only lag. The caller refuses its connection.
+        if server.epoch.is_none()
+            && server.generation == self.generation
+            && server.class != self.class
+        {
+            return Ok(Some(server));
+        }
+        let parameters = self.defaults.to_restore(found, &self.start);
+        if parameters.as_ref().is_ok_and(Vec::is_empty) {
+            return Ok(Some(server));
+        }
+        let is_same_login = server.class.objects == self.class.objects;
+        let class = if is_same_login { server.class.clone() } else { self.class.clone() };
+        server.close();
+        let parameters = parameters?;
+        self.start = Arc::new(self.start.with_parameters(&parameters));
+        self.class = Arc::new(class.with_start(Arc::new(class.start.with_parameters(&parameters))));
+        Ok(None)
+    }
+
     /// Obtains a pooled connection to one cluster member; `None` if the deadline passes first.
     async fn obtain(
         &mut self,
@@ -285,7 +320,10 @@ impl PoolConnector {
                 opened = Box::pin(NewSession::open(target)).await;
             }
             let is_full = is_too_many_connections(&opened);
-            let failure = match opened.map(|session| PooledServer::new(session, target, slot)) {
+            let opened = opened.map(|new| (new.defaults(), PooledServer::new(new, target, slot)));
+            let opened = opened.and_then(|(found, server)| self.keep_defaults(server, &found));
+            let Some(opened) = opened.transpose() else { continue };
+            let failure = match opened {
                 // An old `pg_upgrade` gives the database another OID. The login has checked the role's.
                 Ok(server)
                     if self.generation != generation
@@ -296,7 +334,7 @@ impl PoolConnector {
                     return Ok(Some(server));
                 }
                 Ok(server) if server.class == self.class => return Ok(Some(server)),
-                // The defaults of the role or the database have changed since the client logged in.
+                // The defaults of the role or the database have changed, but not the client's results.
                 Ok(server) if epoch.is_some() && server.class.objects == self.class.objects => {
                     self.class = server.class.clone();
                     return Ok(Some(server));

@@ -30,7 +30,7 @@ use super::unpooled::UnpooledSlot;
 use crate::auth::credentials::{Credentials, SecretScope, Verifier};
 use crate::auth::hba::ProxyRule;
 use crate::auth::local_catalog::{IS_PRIMARY, Password, parse_lsn};
-use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure};
+use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginDefaults, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
 use crate::session::registry::{ConnectionSlot, SessionRegistration};
@@ -64,6 +64,7 @@ const LOGIN_FACTS_QUERY: &str = "r.rolpassword, concat_ws(' ', r, d.oid, pg_conf
 #[derive(Debug, Clone)]
 struct LoginOutcome {
     class: Arc<ConnectionClass>,
+    defaults: Arc<LoginDefaults>,
     parameters: Arc<ReportedParameters>,
     isolation: Isolation,
 }
@@ -73,6 +74,7 @@ impl LoginOutcome {
         let parameters = Arc::new(session.backend.parameters.clone());
         Self {
             class: session.identity.class.clone(),
+            defaults: session.defaults(),
             parameters,
             isolation: session.identity.isolation,
         }
@@ -94,6 +96,7 @@ pub(super) struct LoginTicket {
 /// A client that has been authenticated and admitted to a connection pool.
 pub(crate) struct AdmittedClient {
     pub(super) class: Arc<ConnectionClass>,
+    pub(super) defaults: Arc<LoginDefaults>,
     /// The generation of the cluster's data in which `class` was read.
     pub(super) generation: u64,
     pub(super) keys: Credentials,
@@ -230,7 +233,7 @@ async fn finish_login(
     ),
     mut messages: Vec<u8>,
 ) -> Result<AdmittedClient, LoginFailure> {
-    let LoginOutcome { mut class, mut parameters, isolation } = admission;
+    let LoginOutcome { mut class, defaults, mut parameters, isolation } = admission;
     let generation = port.cluster.snapshot().generation;
     let mut application =
         startup.application.map(|name| clean_application_name(&name, parameters.major_version()));
@@ -254,7 +257,7 @@ async fn finish_login(
     messages.extend(message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
     wire.send(&messages).await.map_err(|_| LoginFailure::ClientClosed)?;
     let session = SessionState::new(parameters, application, isolation);
-    Ok(AdmittedClient { class, generation, keys, open, membership, session })
+    Ok(AdmittedClient { class, defaults, generation, keys, open, membership, session })
 }
 
 /// Sanitizes an `application_name` as PostgreSQL does. The result is ASCII, and so valid in every

@@ -18,7 +18,7 @@ use super::parameters::ReportedParameters;
 use super::session_state::{BackendState, Isolation};
 use super::slot::{Slot, SlotUsage};
 use crate::auth::credentials::Credentials;
-use crate::auth::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
+use crate::auth::login::{self, AuthenticatedBackend, LoginDefaults, LoginFailure, ServerRole};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{CancelKey, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -172,6 +172,10 @@ impl NewSession {
         let identity =
             SessionIdentity::query(&mut authenticated.server, &mut backend, start).await?;
         Ok(Self { login: authenticated, backend, identity })
+    }
+
+    pub(super) fn defaults(&self) -> Arc<LoginDefaults> {
+        self.login.identity.as_ref().map(|identity| identity.defaults.clone()).unwrap_or_default()
     }
 
     /// Disconnects, and waits until the backend has exited.

@@ -63,9 +63,7 @@ impl PooledStartup {
 
 /// Adds `application_name` to a [`PooledStartup::start`].
 pub(super) fn with_application_name(start: &StartupMessage, name: &[u8]) -> StartupMessage {
-    let body = [&start.raw[4..start.raw.len() - 1], b"application_name\0", name, b"\0\0"].concat();
-    let raw = [&(body.len() as u32 + 4).to_be_bytes()[..], &body].concat();
-    StartupMessage { raw, ..start.clone() }
+    start.with_parameters(&[&b"application_name\0"[..], name, b"\0"].concat())
 }
 
 /// NegotiateProtocolVersion (PostgreSQL manual, section 55.7).

@@ -17,7 +17,7 @@ use quorate_types::lock::MutexExt;
 use super::client::PooledClient;
 use super::parameters::{APPLICATION_NAME, ReportedParameters};
 use super::session_state::SessionState;
-use crate::frontend::startup::{self, StartupMessage};
+use crate::frontend::startup::{self, StartupMessage, parse_options};
 use crate::sql::setting_names::{NAMES_MAX, custom_name};
 use crate::sql::setting_use::{SettingUse, contains};
 use crate::sql::stored_settings::StoredSettings;
@@ -72,8 +72,6 @@ impl VaryingSettings {
 /// The settings of one client's startup message.
 #[derive(Debug, Default)]
 pub(super) struct StartupSettings {
-    /// The whole message, apart from `application_name`.
-    message: Option<Arc<StartupMessage>>,
     detachable: Values,
     detached: Values,
     /// The value of [`STARTUP_NAMES`].
@@ -141,10 +139,9 @@ impl SessionState {
 impl PooledClient {
     /// Compares a new client's startup settings with those of the others.
     pub(super) fn register_startup_settings(&mut self) {
-        let message = self.connector.class.start.clone();
-        let values = detachable(&message, &self.session.parameters);
+        let values = detachable(&self.connector.start, &self.session.parameters);
         self.connector.group.varying_settings.lock_unpoisoned().add(&values);
-        (self.session.startup.message, self.session.startup.detachable) = (Some(message), values);
+        self.session.startup.detachable = values;
     }
 
     /// Examines the first request of a transaction. Returns whether it should not run on the kind
@@ -190,11 +187,7 @@ impl PooledClient {
             return;
         }
         let (session, group) = (&mut self.session, &self.connector.group);
-        let StartupSettings { message: Some(message), detachable, detached, .. } =
-            &mut session.startup
-        else {
-            return;
-        };
+        let StartupSettings { detachable, detached, .. } = &mut session.startup;
         // Without a valid password, only the connections that are open can serve the client.
         if detachable.is_empty() || detached.is_empty() && self.connector.keys.are_outdated() {
             return;
@@ -210,7 +203,7 @@ impl PooledClient {
             return;
         }
         *detached = wanted.map(|(name, value)| (name.clone(), value.clone())).collect();
-        let start = Arc::new(without(message, detached));
+        let start = Arc::new(without(&self.connector.start, detached));
         self.connector.class = Arc::new(self.connector.class.with_start(start));
         let names = Vec::from_iter(detached.keys().map(String::as_str)).join(",");
         session.startup.detached_names = (!names.is_empty()).then(|| format!(",{names},"));
@@ -238,39 +231,12 @@ pub(super) fn schemas(path: &str) -> Option<Vec<String>> {
     path.split(',').map(str::trim).map(schema).collect()
 }
 
-fn parameters(message: &StartupMessage) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let mut texts = message.raw[startup::HEADER_BYTES..].split(|b| *b == 0);
-    std::iter::from_fn(move || texts.next().filter(|name| !name.is_empty()).zip(texts.next()))
-}
-
-/// Parses the parameter `options`; `None` if it has anything but settings.
-fn parse_options(options: &[u8]) -> Option<Vec<(String, String)>> {
-    let (mut words, mut characters) = (vec![String::new()], str::from_utf8(options).ok()?.chars());
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' => words.last_mut()?.push(characters.next()?),
-            ' ' | '\t'..='\r' => words.push(String::new()),
-            other => words.last_mut()?.push(other),
-        }
-    }
-    let (mut settings, mut words) = (Vec::new(), words.iter().filter(|word| !word.is_empty()));
-    while let Some(word) = words.next() {
-        let setting = match word.as_str() {
-            "-c" => words.next()?,
-            word => word.strip_prefix("-c").or_else(|| word.strip_prefix("--"))?,
-        };
-        let (name, value) = setting.split_once('=')?;
-        settings.push((name.replace('-', "_").to_ascii_lowercase(), value.to_owned()));
-    }
-    Some(settings)
-}
-
 fn detachable(message: &StartupMessage, reported: &ReportedParameters) -> Values {
-    let options = parameters(message).find(|(name, _)| *name == b"options").unwrap_or_default().1;
+    let options = message.parameters().find(|(name, _)| *name == b"options").unwrap_or_default().1;
     let Some(options) = parse_options(options) else { return Values::new() };
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let direct =
-        parameters(message).map(|(name, value)| (text(name).to_ascii_lowercase(), text(value)));
+        message.parameters().map(|(name, value)| (text(name).to_ascii_lowercase(), text(value)));
     // The server applies them in this order.
     let mut values = Values::new();
     values.extend(options.into_iter().chain(direct));
@@ -292,7 +258,7 @@ fn detachable(message: &StartupMessage, reported: &ReportedParameters) -> Values
 /// Removes settings from a startup message.
 fn without(message: &StartupMessage, settings: &Values) -> StartupMessage {
     let mut raw = message.raw[..startup::HEADER_BYTES].to_vec();
-    for (name, value) in parameters(message) {
+    for (name, value) in message.parameters() {
         let options = (name == b"options").then(|| parse_options(value)).flatten();
         let value = match options {
             Some(options) if options.iter().any(|(name, _)| settings.contains_key(name)) => {

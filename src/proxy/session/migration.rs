@@ -333,7 +333,11 @@ impl DedicatedSession {
         self.relay.switch_server(backend.server, for_client, loss);
         if let Some(migration) = &mut self.migration {
             migration.state = state.or(migration.state.take());
-            migration.identity = backend.identity.unwrap_or(migration.identity);
+            if let Some(identity) = backend.identity {
+                let defaults = migration.identity.defaults.clone();
+                migration.identity = identity;
+                migration.identity.defaults = defaults;
+            }
         }
         (self.backend, self.cancel_key) = (target, backend.key);
         (self.awaits_promotion, self.state_deadline) = (false, None);
@@ -357,6 +361,35 @@ pub(super) async fn read_timeline(
     Ok(rows.as_deref().and_then(CommitProbe::parse_timeline))
 }
 
+/// Opens a connection with the role, the database and the defaults of the session's first one.
+async fn log_in_again(
+    port: &ProxyPort,
+    address: &str,
+    MigrationState { startup, keys, identity: before, .. }: &MigrationState,
+    role: ServerRole,
+) -> Result<login::AuthenticatedBackend, LoginFailure> {
+    let mut startup = startup.clone();
+    loop {
+        let server = port.connector.connect_as(address, &startup, keys).await?;
+        let mut backend = login::reauthenticate(server, &startup, keys).await?;
+        if backend.role != role {
+            let reason = "the server does not accept writes yet";
+            return Err(LoginFailure::TryNextServer(reason.to_owned()));
+        }
+        let identity =
+            backend.identity.as_ref().ok_or_else(|| login::unidentified("the role is unknown"))?;
+        identity.require_database_of(before, &startup)?;
+        let parameters = before.defaults.to_restore(&identity.defaults, &startup)?;
+        if parameters.is_empty() {
+            return Ok(backend);
+        }
+        startup = startup.with_parameters(&parameters);
+        // The backend counts against `CONNECTION LIMIT` until it has exited.
+        let _ = backend.server.send(&message(frontend::TERMINATE, b"")).await;
+        while backend.server.read_message().await.is_ok() {}
+    }
+}
+
 /// Logs in at one server and restores the session state. `is_upgraded` means that the server runs
 /// another major version than the session's last one.
 pub(super) async fn restore_session(
@@ -367,15 +400,7 @@ pub(super) async fn restore_session(
     role: ServerRole,
     is_upgraded: bool,
 ) -> Result<RestoredSession, LoginFailure> {
-    let server = port.connector.connect_as(address, &migration.startup, &migration.keys).await?;
-    let mut backend = login::reauthenticate(server, &migration.startup, &migration.keys).await?;
-    if backend.role != role {
-        return Err(LoginFailure::TryNextServer(
-            "the server does not accept writes yet".to_owned(),
-        ));
-    }
-    let identity = backend.identity.ok_or_else(|| login::unidentified("the role is unknown"))?;
-    identity.require_database_of(migration.identity, &migration.startup)?;
+    let mut backend = log_in_again(port, address, migration, role).await?;
     let (mut for_client, server) =
         (std::mem::take(&mut backend.startup_messages), &mut backend.server);
     let timeline = read_timeline(port, role, server, &mut for_client).await?;

@@ -1,12 +1,13 @@
 //! Identifies the role and the database of a server connection. The proxy logs in by name, and
 //! either name can pass to another object.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
 use tokio::time::timeout;
 
-use super::LoginFailure;
+use super::{LoginDefaults, LoginFailure};
 use crate::auth::local_catalog::{QueryError, simple_query};
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -14,8 +15,12 @@ use crate::session::relay::Row;
 
 /// Works under any settings that the client may have chosen.
 const IDENTITY_QUERY: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-    SELECT /* hanode proxy */ pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid, \
-    pg_catalog.current_setting('server_version_num')";
+    SELECT /* hanode proxy */";
+const ROLE_OID: &str =
+    "pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid";
+/// Keeps a query without `pg_db_role_setting` from standing in for one that has only timed out.
+const IF_REVOKED: &str =
+    "WHERE NOT pg_catalog.has_table_privilege('pg_catalog.pg_db_role_setting', 'SELECT')";
 /// Expressions for the database's OID. The privilege for either may be revoked.
 const DATABASE_OID: [&str; 2] = [
     "pg_catalog.substring(pg_catalog.pg_relation_filepath('pg_catalog.pg_class'), '([0-9]+)/[0-9]+$')",
@@ -25,12 +30,24 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first major version whose `pg_upgrade` preserves the OIDs of databases.
 pub(crate) const DATABASE_OID_MAJOR: u32 = 15;
 
-/// The OIDs of a connection's role and database.
-#[derive(Debug, Clone, Copy)]
+/// The OIDs of a connection's role and database, and the defaults that it has got from them.
+#[derive(Debug, Clone)]
 pub(crate) struct LoginIdentity {
     pub(super) role: u32,
     database: u32,
     major: u32,
+    pub(crate) defaults: Arc<LoginDefaults>,
+}
+
+/// Returns the query for an attempt. The attempts cycle through the privileges that may be missing.
+fn identity_query(attempt: usize) -> String {
+    let (database, reads_stored) = (DATABASE_OID[attempt % 2], attempt % 4 < 2);
+    let defaults = LoginDefaults::columns(reads_stored.then_some((ROLE_OID, database)));
+    let condition = if reads_stored { "" } else { IF_REVOKED };
+    format!(
+        "{IDENTITY_QUERY} {ROLE_OID}, pg_catalog.current_setting('server_version_num'), {database}, \
+         {defaults} {condition}"
+    )
 }
 
 impl LoginIdentity {
@@ -38,9 +55,10 @@ impl LoginIdentity {
     pub(super) async fn query(server: &mut MessageStream) -> Result<Option<Self>, LoginFailure> {
         let ask = async {
             // The client's statement_timeout applies until the first statement has run.
-            for database in DATABASE_OID.iter().cycle().take(4) {
-                match simple_query(server, &format!("{IDENTITY_QUERY}, {database}")).await {
+            for attempt in 0..8 {
+                match simple_query(server, &identity_query(attempt)).await {
                     Err(QueryError::Rejected(_)) => {}
+                    Ok(rows) if rows.is_empty() => {}
                     rows => return rows,
                 }
             }
@@ -59,13 +77,14 @@ impl LoginIdentity {
             role: text(0)?.parse().ok()?,
             database: text(2)?.parse().ok()?,
             major: text(1)?.parse::<u32>().ok()? / 10_000,
+            defaults: Arc::new(LoginDefaults::parse(text(3)?, text(4))),
         })
     }
 
     /// Refuses a connection whose database is not the one that the session has used `before`.
     pub(crate) fn require_database_of(
-        self,
-        before: Self,
+        &self,
+        before: &Self,
         start: &StartupMessage,
     ) -> Result<(), LoginFailure> {
         let is_renumbered = self.major != before.major && self.major < DATABASE_OID_MAJOR;

@@ -29,7 +29,8 @@ pub(crate) async fn reauthenticate(
     // The keys alone do not show it: a new role may have the same verifier, or the server may trust
     // the proxy.
     authenticated.identity = LoginIdentity::query(&mut authenticated.server).await?;
-    if authenticated.identity.ok_or_else(|| unidentified("the query failed"))?.role != oid {
+    if authenticated.identity.as_ref().ok_or_else(|| unidentified("the query failed"))?.role != oid
+    {
         return Err(LoginFailure::Refused(ErrorResponse {
             code: "28000",
             message: format!("role \"{}\" was replaced by another role of that name", start.user),

@@ -84,28 +84,22 @@ async fn migrated_sessions_keep_the_defaults_of_their_logins() {
     }
 }
 
-/// No startup option makes a setting undefined again.
+/// No startup option makes a setting undefined again, and that is no reason to terminate sessions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_does_not_get_a_new_custom_setting() {
+async fn a_session_survives_a_new_custom_setting() {
     let failover = Failover::start(false, "").await;
-    let (mut terminated, mut unaffected) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
     for port in &failover.ports[..2] {
-        terminated.push(RawClient::connect(*port).await);
-        unaffected.push(connect_with(*port, "-c app.tenant=own").await);
+        clients.push((connect_with(*port, "").await, "other"));
+        clients.push((connect_with(*port, "-c app.tenant=own").await, "own"));
     }
     run(&failover.admin, "ALTER ROLE app SET app.tenant = 'other'").await;
     until_replayed(&failover.old, &failover.new).await;
     failover.promote().await;
     failover.activate();
-    until("the dedicated sessions leave the old primary", async || {
-        failover.counters().moved + failover.counters().ended >= 2
-    })
-    .await;
-    for mut client in terminated {
-        assert_eq!(client.run("Q SHOW app.tenant").await, "[57P01]");
-    }
-    for client in unaffected {
-        assert_eq!(value_or_sqlstate(&client, "SHOW app.tenant").await, "own");
+    until("the dedicated sessions migrate", async || failover.counters().moved >= 2).await;
+    for (client, expected) in clients {
+        assert_eq!(value_or_sqlstate(&client, "SHOW app.tenant").await, expected);
     }
 }
 

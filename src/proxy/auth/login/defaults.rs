@@ -1,0 +1,176 @@
+//! Keeps `ALTER ROLE ... SET` and `ALTER DATABASE ... SET` from changing an established session.
+//!
+//! PostgreSQL applies these defaults at login, so a session's next backend may have others. The
+//! proxy then logs in again with the old values in the startup message. They take precedence there,
+//! and `RESET` returns to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_pgwire::error_response::ErrorResponse;
+
+use crate::auth::local_catalog::unhex;
+use crate::frontend::startup::StartupMessage;
+
+/// The built-in settings that decide what a statement returns or stores. For the others, a session
+/// accepts new defaults. `default_transaction_read_only` in a startup message would override the
+/// write hold of a new primary.
+const KEPT: [&str; 24] = [
+    "array_nulls",
+    "bytea_output",
+    "client_encoding",
+    "datestyle",
+    "default_tablespace",
+    "default_text_search_config",
+    "default_transaction_isolation",
+    "extra_float_digits",
+    "gin_fuzzy_search_limit",
+    "intervalstyle",
+    "lc_monetary",
+    "lc_numeric",
+    "lc_time",
+    "quote_all_identifiers",
+    "role",
+    "search_path",
+    "session_replication_role",
+    "standard_conforming_strings",
+    "synchronous_commit",
+    "timezone",
+    "timezone_abbreviations",
+    "transform_null_equals",
+    "xmlbinary",
+    "xmloption",
+];
+/// The prefixes of the only settings with a dot that are not kept.
+const IGNORED_PREFIXES: [&str; 5] =
+    ["auto_explain.", "pg_stat_statements.", "pgaudit.", "quorate.", "quorate_pool."];
+
+/// Setting values by their names in lower case, both in the server's encoding.
+type Values<'a> = BTreeMap<Vec<u8>, &'a [u8]>;
+
+/// The defaults that a backend got at its login. Each list has terminated `name=value` entries.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct LoginDefaults {
+    /// The values of [`KEPT`], wherever they came from.
+    effective: Vec<u8>,
+    /// The entries of `pg_db_role_setting`, by rising precedence. `None` if they may not be read.
+    stored: Option<Vec<u8>>,
+}
+
+impl LoginDefaults {
+    /// Returns the SQL for the two columns that [`Self::parse`] takes. `objects` has expressions for
+    /// the OIDs of the role and the database, unless the catalog is to be left out.
+    pub(super) fn columns(objects: Option<(&str, &str)>) -> String {
+        // Hexadecimal text passes any client encoding unchanged.
+        let array = |entry: &str, from: &str| {
+            format!(
+                "ARRAY(SELECT pg_catalog.encode(pg_catalog.convert_to({entry}, 'SQL_ASCII'), 'hex') \
+                 FROM {from})"
+            )
+        };
+        let effective = array(
+            "pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))",
+            &format!("pg_catalog.unnest('{{{}}}'::pg_catalog.text[]) n", KEPT.join(",")),
+        );
+        let Some((role, database)) = objects else { return format!("{effective}, NULL") };
+        let rows = format!(
+            "pg_catalog.pg_db_role_setting \
+             WHERE setrole OPERATOR(pg_catalog.=) ANY (ARRAY['0', {role}]) \
+             AND setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY['0', {database}::pg_catalog.oid]) \
+             ORDER BY setrole, setdatabase"
+        );
+        format!("{effective}, {}", array("pg_catalog.unnest(setconfig)", &rows))
+    }
+
+    pub(super) fn parse(effective: &str, stored: Option<&str>) -> Self {
+        let decode = |array: &str| {
+            let entries = array.trim_matches(['{', '}']).split(',');
+            let entries = entries.filter_map(|entry| unhex(entry.as_bytes()));
+            entries.flat_map(|entry| entry.into_iter().chain([0])).collect::<Vec<u8>>()
+        };
+        Self { effective: decode(effective), stored: stored.map(decode) }
+    }
+
+    /// Returns the settings to add to `start`, because a backend that has got the defaults `found`
+    /// with it differs from this one.
+    pub(crate) fn to_restore(
+        &self,
+        found: &Self,
+        start: &StartupMessage,
+    ) -> Result<Vec<u8>, ErrorResponse> {
+        let mut parameters = Vec::new();
+        if self == found {
+            return Ok(parameters);
+        }
+        let is_readable = self.stored.is_some() && found.stored.is_some();
+        let [old, new] = [self, found].map(|it| values(it.stored.as_deref().unwrap_or_default()));
+        let [before, after] = [self, found].map(|it| values(&it.effective));
+        let names: BTreeSet<_> = before.keys().chain(old.keys()).collect();
+        for name in names {
+            // A session follows a change of the configuration files, also on a direct connection.
+            if is_readable && old.get(name) == new.get(name) {
+                continue;
+            }
+            let value = match (before.get(name), old.get(name)) {
+                (Some(value), _) if after.get(name) != Some(value) => *value,
+                (None, Some(value)) if is_custom(name) => *value,
+                // This includes a new custom setting, which no startup option can undefine.
+                _ => continue,
+            };
+            match start.has_setting(name) {
+                Some(true) => {}
+                Some(false) if start.has_room(parameters.len() + name.len() + value.len() + 2) => {
+                    parameters.extend([name.as_slice(), b"\0", value, b"\0"].concat());
+                }
+                _ => return Err(cannot_keep(name)),
+            }
+        }
+        Ok(parameters)
+    }
+}
+
+fn values(entries: &[u8]) -> Values<'_> {
+    let entries = entries.split(|byte| *byte == 0).filter_map(|entry| {
+        let equals = entry.iter().position(|byte| *byte == b'=')?;
+        Some((entry[..equals].to_ascii_lowercase(), &entry[equals + 1..]))
+    });
+    let mut values = Values::new();
+    values.extend(entries);
+    values
+}
+
+fn is_custom(name: &[u8]) -> bool {
+    name.contains(&b'.') && !IGNORED_PREFIXES.iter().any(|it| name.starts_with(it.as_bytes()))
+}
+
+fn cannot_keep(name: &[u8]) -> ErrorResponse {
+    let text = format!(
+        "the session cannot continue on a new server connection: ALTER ROLE or ALTER DATABASE has \
+         changed the default of \"{}\" since its login",
+        String::from_utf8_lossy(name)
+    );
+    ErrorResponse { hint: "Reconnect.".to_owned(), ..ErrorResponse::primary_changed(text) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::startup::{StartupPacket, encode_packet, parse};
+
+    #[test]
+    fn only_changes_of_stored_defaults_that_affect_results_are_undone() {
+        let packet = encode_packet(&[("user", "app"), ("options", "-c App.Own=1")]);
+        let Ok(StartupPacket::Startup(start)) = parse(&packet) else { panic!() };
+        let defaults = |effective: &str, stored: &str| LoginDefaults {
+            effective: effective.into(),
+            stored: Some(stored.into()),
+        };
+        let login = defaults("timezone=UTC", "app.k=0\0app.k=1");
+        let restore = |effective, stored| login.to_restore(&defaults(effective, stored), &start);
+        let harmless = "app.k=1\0work_mem=1MB\0app.new=1\0app.own=2\0pgaudit.log=all";
+        assert!(restore("timezone=CET", harmless).unwrap().is_empty());
+        let added = restore("timezone=CET", "TimeZone=CET").unwrap();
+        assert_eq!(added, b"app.k\x001\0timezone\0UTC\0");
+        let found = defaults("timezone=CET", "TimeZone=CET");
+        assert!(login.to_restore(&found, &start.with_parameters(&added)).unwrap().is_empty());
+    }
+}
