@@ -6,18 +6,17 @@
 //!    They never return another client's value or an outdated one.
 //! 3. The sequence of `setseed()` may end with the transaction. No other client continues it.
 //! 4. ParameterStatus messages may differ if the parameters are equal at each ReadyForQuery.
-//! 5. A session that was open during `ALTER ROLE ... SET` may get the new default.
-//! 6. A statement is prepared again after its client has moved. If that fails, the error comes first: it replaces
+//! 5. A statement is prepared again after its client has moved. If that fails, the error comes first: it replaces
 //!    an error that Bind or EXECUTE would raise, the reply to Describe, and the rest of a query string.
 //!    Preparing takes a snapshot, which fixes the isolation level of the transaction.
 //!
 //! Programs avoid the following, because no comparison is possible:
 //!
-//! 7. The backend's process ID, `pg_prepared_statements`, and `pg_is_in_recovery()` in a read-only transaction
+//! 6. The backend's process ID, `pg_prepared_statements`, and `pg_is_in_recovery()` in a read-only transaction
 //!    describe the current server connection.
-//! 8. After a client has moved, a function or `DO` block does not see its prepared statements until it uses them.
-//! 9. A `DO` block within a transaction may fail with 0A000 if it resets a setting of the startup message.
-//! 10. Within a transaction, `temp_buffers` may be fixed by an earlier client's temporary table.
+//! 7. After a client has moved, a function or `DO` block does not see its prepared statements until it uses them.
+//! 8. A `DO` block within a transaction may fail with 0A000 if it resets a setting of the startup message.
+//! 9. Within a transaction, `temp_buffers` may be fixed by an earlier client's temporary table.
 
 use quorate_pgwire::protocol::backend;
 
@@ -25,9 +24,6 @@ use crate::reply::Reply;
 use crate::request::Request;
 use crate::runner::Record;
 use crate::step::Action;
-
-/// The parameter that programs change with `ALTER ROLE ... SET`. No query result depends on it.
-pub const ROLE_DEFAULT: &str = "IntervalStyle";
 
 /// A query that returns one value, to which one of the differences applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +43,7 @@ fn outcome(replies: &[Reply]) -> Option<Result<Option<&str>, &str>> {
     })
 }
 
-/// Difference 6.
+/// Difference 5.
 fn is_reparse_error(direct: &Reply, pooled: &Reply) -> bool {
     let (Reply::Error { code: direct, text }, Reply::Error { code: pooled, .. }) = (direct, pooled)
     else {
@@ -62,7 +58,7 @@ fn is_reparse_error(direct: &Reply, pooled: &Reply) -> bool {
         || is_from_bind && (pooled.starts_with("42") || pooled == "0A000" || pooled == "25P02")
 }
 
-/// Difference 6. PostgreSQL may describe a statement whose column or schema it could no longer use.
+/// Difference 5. PostgreSQL may describe a statement whose column or schema it could no longer use.
 fn is_failed_describe(direct: &[Reply], pooled: &[Reply]) -> bool {
     let ([first, _, ready], [Reply::Error { code, .. }, last]) = (direct, pooled) else {
         return false;
@@ -73,12 +69,7 @@ fn is_failed_describe(direct: &[Reply], pooled: &[Reply]) -> bool {
 }
 
 /// Whether the replies of a pooled port are equal to PostgreSQL's apart from the list above.
-pub fn equivalent(
-    direct: &[Reply],
-    pooled: &[Reply],
-    probe: Option<Probe>,
-    role_default_changed: bool,
-) -> bool {
+pub fn equivalent(direct: &[Reply], pooled: &[Reply], probe: Option<Probe>) -> bool {
     let comparable = |replies: &[Reply]| {
         let mut replies = replies.to_vec();
         replies.retain(|reply| !matches!(reply, Reply::Parameter { .. }));
@@ -89,11 +80,6 @@ pub fn equivalent(
             }
             is_cut_short
         });
-        for reply in &mut replies {
-            if let (Reply::Ready { parameters, .. }, true) = (reply, role_default_changed) {
-                parameters.remove(ROLE_DEFAULT);
-            }
-        }
         replies
     };
     let (direct, pooled) = (comparable(direct), comparable(pooled));
@@ -109,7 +95,7 @@ pub fn equivalent(
         || (excused && direct.last() == pooled.last())
 }
 
-/// Difference 6, where it leaves the session in another state, so that the comparison has to end.
+/// Difference 5, where it leaves the session in another state, so that the comparison has to end.
 /// `records` ends with the step that has got the `pooled` replies.
 pub fn ends_comparison(records: &[Record], pooled: &[Reply]) -> bool {
     let Some((current, earlier)) = records.split_last() else { return false };

@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use quorate_servers::proxied_postgres::{PASSWORD, USER};
 
 use crate::actions::{ActionChooser, query};
-use crate::allowed::ROLE_DEFAULT;
 use crate::cluster::{GUEST, POOL_SIZE, create_guest};
 use crate::random::Random;
 use crate::reply::Reply;
@@ -128,7 +127,7 @@ impl Generator {
         if self.random.percent(25) {
             let role = self.random.pick(&[USER, GUEST]);
             let style = self.random.expand("{iso_8601|sql_standard|DEFAULT}");
-            return format!("ALTER ROLE {role} SET {ROLE_DEFAULT} = {style}");
+            return format!("ALTER ROLE {role} SET IntervalStyle = {style}");
         }
         let mut has_sessions = false;
         for session in self.sessions.iter_mut().flatten().filter(|s| s.user == GUEST) {

@@ -1,6 +1,6 @@
 //! Records a program on direct connections, and replays it on a port.
 
-use crate::allowed::{self, ROLE_DEFAULT};
+use crate::allowed;
 use crate::cluster::{Cluster, Endpoint, POOL_SIZE, Port};
 use crate::connection::Connection;
 use crate::generator::{CLIENTS, Generator};
@@ -101,15 +101,14 @@ impl Run<'_> {
         wait_until(|| self.cluster.monitor.check_backends(role_max, total_max))
     }
 
-    fn replay(&mut self, record: &Record, role_default_changed: bool) -> Result<(), Fault> {
+    fn replay(&mut self, record: &Record) -> Result<(), Fault> {
         let replies = self.execute(&record.step).map_err(Fault::State)?;
         let probe = match record.step.action {
             Action::Probe(probe, _) => Some(probe),
             _ => None,
         };
         let equal = replies == record.replies
-            || self.port.is_pooled()
-                && allowed::equivalent(&record.replies, &replies, probe, role_default_changed);
+            || self.port.is_pooled() && allowed::equivalent(&record.replies, &replies, probe);
         if !equal {
             return Err(Fault::Replies(replies));
         }
@@ -167,15 +166,8 @@ pub fn replay(
     until_drained: bool,
 ) -> Result<(), Difference> {
     let mut run = Run::new(cluster, port);
-    let mut role_default_changed = [false; CLIENTS];
     for (index, record) in program.records.iter().enumerate() {
-        let changed = &mut role_default_changed;
-        match &record.step.action {
-            Action::Administer(sql) if sql.contains(ROLE_DEFAULT) => changed.fill(true),
-            Action::Connect(_) => changed[record.step.client] = false,
-            _ => {}
-        }
-        match run.replay(record, changed[record.step.client]) {
+        match run.replay(record) {
             Err(Fault::Replies(found))
                 if port.is_pooled()
                     && allowed::ends_comparison(&program.records[..=index], &found) =>
