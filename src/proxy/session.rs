@@ -917,8 +917,7 @@ impl DedicatedSession {
         }
         // The state of a pinned session may omit statements.
         if let Some(state) = migration.state.as_ref().filter(|state| state.pin_reason.is_none()) {
-            let names: BTreeSet<_> =
-                state.all_statements().map(|(name, _)| name.as_bytes()).collect();
+            let names: BTreeSet<_> = state.statement_names().map(str::as_bytes).collect();
             self.relay.statements.described.captured(|name| names.contains(name));
         }
         let (state, status) = (migration.state.as_ref(), &self.registration.control.status);

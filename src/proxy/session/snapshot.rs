@@ -230,10 +230,10 @@ impl SessionSnapshot {
             .collect()
     }
 
-    /// Returns the name and the text of each prepared statement, including those from SQL `PREPARE`.
-    pub(super) fn all_statements(&self) -> impl Iterator<Item = (&str, &str)> {
-        let parsed = self.statements.iter().map(|(name, sql, _)| (name.as_str(), sql.as_str()));
-        parsed.chain(self.sql.iter().map(|(name, sql)| (name.as_str(), sql.as_str())))
+    /// Returns the name of each prepared statement, including those from SQL `PREPARE`.
+    pub(super) fn statement_names(&self) -> impl Iterator<Item = &str> {
+        let parsed = self.statements.iter().map(|(name, ..)| name.as_str());
+        parsed.chain(self.sql.iter().map(|(name, _)| name.as_str()))
     }
 
     pub(super) fn listens(&self) -> bool {

@@ -12,7 +12,7 @@
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, field, frontend, target};
-use quorate_pgwire::sql::{Lexer, split_cstring};
+use quorate_pgwire::sql::split_cstring;
 
 use super::{ResultTypes, SessionSnapshot, query_message};
 use crate::auth::login::{LoginFailure, server_lost};
@@ -46,10 +46,11 @@ fn mismatch(
     found: Option<&ResultTypes>,
 ) -> Option<String> {
     let problem = match (known, found) {
+        // Without a result, there is nothing to misread. A FETCH has none while its cursor does not
+        // exist, and an EXECUTE has none while its statement does not.
+        (_, Some(found)) if found.is_empty() => return None,
         (Some(_), _) if known == found => return None,
         (Some(_), _) => "have changed",
-        // Without a result, there is nothing to misread.
-        (None, Some(found)) if found.is_empty() => return None,
         (None, _) => "could not be compared",
     };
     Some(format!("the result types of prepared statement \"{name}\" {problem}"))
@@ -65,11 +66,8 @@ impl SessionSnapshot {
         for_client: &mut Vec<u8>,
     ) -> Result<(), LoginFailure> {
         let (mut described, mut requests) = (Vec::new(), Vec::new());
-        for (name, sql) in self.all_statements() {
-            // The result of a FETCH is that of whichever cursor has its name.
-            if let Some(known) = results.get(name.as_bytes())
-                && !Lexer::new(sql.as_bytes(), false).next().is_some_and(|word| word.is("fetch"))
-            {
+        for name in self.statement_names() {
+            if let Some(known) = results.get(name.as_bytes()) {
                 described.push((name, known));
                 requests.push(describe_and_sync(name));
             }
@@ -208,5 +206,15 @@ mod tests {
         let body = [vec![0, 2], column("a", 701), column("", 1700)].concat();
         assert_eq!(result_types(&body), [701, 1700]);
         assert!(result_types(&[0, 0]).is_empty() && result_types(&[]).is_empty());
+    }
+
+    #[test]
+    fn a_statement_that_has_lost_its_result_is_no_mismatch() {
+        let (int4, text, none) = (vec![23], vec![25], Vec::new());
+        assert_eq!(mismatch("fetch", Some(&int4), Some(&none)), None);
+        for found in [Some(&text), None] {
+            assert!(mismatch("select", Some(&int4), found).is_some());
+        }
+        assert!(mismatch("call", Some(&none), Some(&int4)).is_some());
     }
 }
