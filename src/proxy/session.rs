@@ -15,7 +15,6 @@ pub(crate) mod snapshot;
 mod statements;
 mod upgrade_move;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -909,16 +908,12 @@ impl DedicatedSession {
     fn record_state(&mut self, rows: Option<Vec<Row>>) {
         self.state_deadline = None;
         let Some(migration) = &mut self.migration else { return };
+        self.relay.statements.described.captured(rows.as_deref());
         let earlier_mark = migration.state.take().and_then(|state| state.delivery_mark);
         migration.state =
             rows.map(|rows| SessionSnapshot::from_rows(&rows, &migration.startup.user));
         if let Some(state) = migration.state.as_mut().filter(|state| state.was_asked_for_mark) {
             state.delivery_mark = state.delivery_mark.take().or(earlier_mark);
-        }
-        // The state of a pinned session may omit statements.
-        if let Some(state) = migration.state.as_ref().filter(|state| state.pin_reason.is_none()) {
-            let names: BTreeSet<_> = state.statement_names().map(str::as_bytes).collect();
-            self.relay.statements.described.captured(|name| names.contains(name));
         }
         let (state, status) = (migration.state.as_ref(), &self.registration.control.status);
         self.relay

@@ -4,12 +4,16 @@
 //! types, the old backend rejects the statement, but a backend that prepares it again would send
 //! rows that the client misreads.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_pgwire::protocol::{backend, frontend, target};
 use quorate_pgwire::sql::{split_cstring, truncate_name};
 
+use crate::session::relay::Row;
 use crate::session::snapshot::{ResultTypes, result_types};
+
+/// Maximum number of descriptions that are kept while the server fails to list the statements.
+const UNLISTED_MAX: usize = 10_000;
 
 /// The result types of each described statement, by its name. They are `None` if the client may
 /// have a description that the proxy could not read.
@@ -152,9 +156,16 @@ impl DescribedTypes {
         }
     }
 
-    /// Forgets the named statements that the server has not listed.
-    pub(super) fn captured(&mut self, exists: impl Fn(&[u8]) -> bool) {
-        self.results.retain(|name, _| name.is_empty() || exists(name));
+    /// Forgets the named statements that are not in the `rows` of the state query. The snapshot of a
+    /// pinned session may omit some. `None` means that the query has failed.
+    pub(super) fn captured(&mut self, rows: Option<&[Row]>) {
+        if rows.is_none() && self.results.len() <= UNLISTED_MAX {
+            return;
+        }
+        // Every kind of row has a name in this column. Those of other objects do no harm.
+        let names: BTreeSet<&[u8]> =
+            rows.unwrap_or_default().iter().filter_map(|row| row.get(1)?.as_deref()).collect();
+        self.results.retain(|name, _| name.is_empty() || names.contains(name.as_slice()));
         // The server has listed the parameter types too.
         self.parameters.retain(|name, _| name.is_empty());
         self.was_refused = false;
@@ -204,5 +215,20 @@ mod tests {
         let expected = [(b"a".to_vec(), Some(Vec::new())), (b"c".to_vec(), None)];
         assert_eq!(described.results, DescribedResults::from(expected));
         assert!(described.lacks("c", false) && !described.lacks("b", false));
+    }
+
+    #[test]
+    fn deallocated_statements_are_forgotten_even_if_the_session_cannot_migrate() {
+        let mut described = DescribedTypes::default();
+        described.results.extend([(b"gone".to_vec(), None), (b"kept".to_vec(), None)]);
+        described.captured(None);
+        assert_eq!(described.results.len(), 2);
+        let row = |kind: &str, name: &str| -> Row { vec![Some(kind.into()), Some(name.into())] };
+        let rows = [row("statement", "kept"), row("pin", "it holds an advisory lock")];
+        described.captured(Some(rows.as_slice()));
+        assert!(described.lacks("kept", false) && !described.lacks("gone", false));
+        described.results.extend((0..UNLISTED_MAX).map(|n| (n.to_string().into_bytes(), None)));
+        described.captured(None);
+        assert!(described.results.is_empty());
     }
 }

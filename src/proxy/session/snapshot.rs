@@ -231,7 +231,7 @@ impl SessionSnapshot {
     }
 
     /// Returns the name of each prepared statement, including those from SQL `PREPARE`.
-    pub(super) fn statement_names(&self) -> impl Iterator<Item = &str> {
+    fn statement_names(&self) -> impl Iterator<Item = &str> {
         let parsed = self.statements.iter().map(|(name, ..)| name.as_str());
         parsed.chain(self.sql.iter().map(|(name, _)| name.as_str()))
     }
