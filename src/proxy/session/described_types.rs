@@ -68,7 +68,7 @@ impl DescribedTypes {
             }
             (frontend::BIND, _) => {
                 let statement = name_at(split_cstring(body).1);
-                self.portals.insert(name_at(body).to_vec(), statement.to_vec());
+                statement.clone_into(self.portals.entry(name_at(body).to_vec()).or_default());
                 return;
             }
             (frontend::CLOSE, [target::STATEMENT, name @ ..]) => {
@@ -152,7 +152,8 @@ impl DescribedTypes {
         self.requests.clear();
         self.is_uncertain = false;
         if !in_transaction {
-            self.portals.clear();
+            // The unnamed portal's entry stays, so that the next Bind allocates nothing.
+            self.portals.retain(|portal, _| portal.is_empty());
         }
     }
 
