@@ -110,6 +110,11 @@ impl LoginDefaults {
             if is_readable && old.get(name) == new.get(name) {
                 continue;
             }
+            if name == b"synchronous_commit"
+                && durability(after.get(name).copied()) > durability(before.get(name).copied())
+            {
+                continue;
+            }
             let value = match (before.get(name), old.get(name)) {
                 (Some(value), _) if after.get(name) != Some(value) => *value,
                 (None, Some(value)) if is_custom(name) => *value,
@@ -136,6 +141,13 @@ fn values(entries: &[u8]) -> Values<'_> {
     let mut values = Values::new();
     values.extend(entries);
     values
+}
+
+/// Ranks a value of `synchronous_commit`. A session accepts a stronger default, because no alarm
+/// would show that it still has the weaker one.
+fn durability(value: Option<&[u8]>) -> Option<usize> {
+    let levels = ["off", "local", "remote_write", "on", "remote_apply"];
+    levels.into_iter().position(|level| value == Some(level.as_bytes()))
 }
 
 fn is_custom(name: &[u8]) -> bool {
@@ -172,5 +184,15 @@ mod tests {
         assert_eq!(added, b"app.k\x001\0timezone\0UTC\0");
         let found = defaults("timezone=CET", "TimeZone=CET");
         assert!(login.to_restore(&found, &start.with_parameters(&added)).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_weaker_synchronous_commit_is_not_restored() {
+        let packet = encode_packet(&[("user", "app")]);
+        let Ok(StartupPacket::Startup(start)) = parse(&packet) else { panic!() };
+        let [off, on] = ["synchronous_commit=off", "synchronous_commit=on"]
+            .map(|entry| LoginDefaults { effective: entry.into(), stored: Some(entry.into()) });
+        assert!(off.to_restore(&on, &start).unwrap().is_empty());
+        assert_eq!(on.to_restore(&off, &start).unwrap(), b"synchronous_commit\0on\0");
     }
 }
