@@ -60,10 +60,12 @@ impl LoginDefaults {
     /// Returns the SQL for the two columns that [`Self::parse`] takes. `objects` has expressions for
     /// the OIDs of the role and the database, unless the catalog is to be left out.
     pub(super) fn columns(objects: Option<(&str, &str)>) -> String {
-        // Hexadecimal text passes any client encoding unchanged.
+        // Hexadecimal text passes any client encoding unchanged. `convert_to` would reject a role's
+        // default that was set in a database with another encoding.
         let array = |entry: &str, from: &str| {
+            let escaped = format!(r"pg_catalog.replace({entry}, E'\\', E'\\\\')");
             format!(
-                "ARRAY(SELECT pg_catalog.encode(pg_catalog.convert_to({entry}, 'SQL_ASCII'), 'hex') \
+                "ARRAY(SELECT pg_catalog.encode(pg_catalog.decode({escaped}, 'escape'), 'hex') \
                  FROM {from})"
             )
         };

@@ -118,3 +118,19 @@ async fn defaults_are_kept_without_access_to_their_catalog() {
     until("the session migrates", async || failover.counters().moved == 1).await;
     pair.compare("after the failover").await;
 }
+
+/// All databases share a role's defaults, in the encoding of the one in which they were set.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_migrates_with_a_default_in_another_encoding() {
+    let failover = Failover::start(false, "").await;
+    let create = "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0";
+    run(&failover.admin, create).await;
+    let alter = r"ALTER ROLE app SET application_name = E'\xe4 x'";
+    psql(failover.old.port, "dbname=latin", alter).expect(alter);
+    let client = connect_with(failover.proxy.rw, "").await;
+    until_replayed(&failover.old, &failover.new).await;
+    failover.promote().await;
+    failover.activate();
+    until("the session migrates", async || failover.counters().moved == 1).await;
+    run(&client, "SELECT").await;
+}
