@@ -41,26 +41,53 @@ mentions_relative_time(const char *text)
 	return false;
 }
 
-/* The scanner leaves garbage in the current memory context. */
-bool
-has_relative_time(const char *source)
+static bool
+scan_strings(const char *source)
 {
 	core_yy_extra_type state;
-	core_yyscan_t scanner;
+	core_yyscan_t scanner = start_scanner(source, &state);
 	core_YYSTYPE value;
 	int			location;
 	bool		is_found = false;
 	/* Whether only words have followed RAISE. Its message is no constant. */
 	bool		is_message = false;
 
-	if (!mentions_relative_time(source))
-		return false;
-	scanner = start_scanner(source, &state);
 	for (int token; !is_found && (token = core_yylex(&value, &location, scanner));)
 	{
 		is_found = (token == SCONST || token == USCONST) && !is_message && mentions_relative_time(value.str);
 		is_message = token == IDENT && (is_message || strcmp(value.str, "raise") == 0);
 	}
 	scanner_finish(scanner);
+	return is_found;
+}
+
+/*
+ * A source that the scanner rejects counts too: the function may never run, or
+ * have a SET clause that changes the syntax of strings. The scanner leaves only
+ * garbage in the current memory context, so its errors need no rollback.
+ */
+bool
+has_relative_time(const char *source)
+{
+	MemoryContext caller = CurrentMemoryContext;
+	volatile bool is_found = true;
+
+	if (!mentions_relative_time(source))
+		return false;
+	PG_TRY();
+	{
+		is_found = scan_strings(source);
+	}
+	PG_CATCH();
+	{
+		int			category = ERRCODE_TO_CATEGORY(geterrcode());
+
+		if (category != ERRCODE_SYNTAX_ERROR_OR_ACCESS_RULE_VIOLATION && category != ERRCODE_DATA_EXCEPTION &&
+			category != ERRCODE_FEATURE_NOT_SUPPORTED)
+			PG_RE_THROW();
+		MemoryContextSwitchTo(caller);
+		FlushErrorState();
+	}
+	PG_END_TRY();
 	return is_found;
 }

@@ -258,3 +258,22 @@ async fn a_time_word_outside_a_constant_keeps_the_plans() {
     pooled.interpose().await;
     assert_eq!(value_or_sqlstate(&client, call).await, first);
 }
+
+/// The library scans an SQL function before its SET clauses take effect, and even if it never runs.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_search_for_time_words_fails_no_query() {
+    let setup = r"SET check_function_bodies = off;
+        CREATE FUNCTION public.escaped() RETURNS text LANGUAGE sql
+            SET standard_conforming_strings = off AS $$ SELECT 'it\'s now' $$;
+        CREATE FUNCTION public.broken() RETURNS text LANGUAGE sql SECURITY DEFINER
+            AS $$ SELECT 'now $$";
+    let Some(pooled) = start_with(setup).await else { return };
+    let client = connect_app(pooled.port).await;
+    for (sql, expected) in [
+        ("SELECT public.escaped()", "it's now"),
+        ("SELECT count(public.broken()) FROM generate_series(1, 0)", "0"),
+        ("SELECT public.broken()", "42601"),
+    ] {
+        assert_eq!(value_or_sqlstate(&client, sql).await, expected, "{sql}");
+    }
+}
