@@ -237,9 +237,10 @@ fn a_skipped_parse_leaves_the_unnamed_statement_of_a_client_that_has_moved() {
     assert_eq!(exchange(&mut client, &execute), ask(&mut cluster.admin, "SELECT 'own'"));
 }
 
-/// Runs the first query of each case on every backend. A new client then runs the other statements
-/// in a transaction that has already begun, so the proxy cannot prepare the backend for them.
-fn assert_no_earlier_plans(schema: &str, cases: &[(&str, &[&str])]) {
+/// Runs the first query of each case on every backend, and then any `ddl` on a direct connection. A
+/// new client then runs the other statements in a transaction that has already begun, so the proxy
+/// cannot prepare the backend for them.
+fn assert_no_earlier_plans(schema: &str, ddl: Option<&str>, cases: &[(&str, &[&str])]) {
     let Some(mut cluster) = start_cluster(false) else { return };
     let direct = cluster.prepare_run(Port::Direct);
     cluster.admin.query(schema);
@@ -253,33 +254,39 @@ fn assert_no_earlier_plans(schema: &str, cases: &[(&str, &[&str])]) {
             session.query("ROLLBACK");
             (pid, replies)
         };
-        let (_, expected) = run(&direct);
-        assert!(!expected.iter().flatten().any(Reply::is_error), "{expected:?}");
         let mut rivals = Rivals::start(&cluster);
         let backends = rivals.run(&[Request::query(backend)]);
         let planned = rivals.run(&[Request::query(earlier)]);
         assert!(!planned.iter().flatten().any(Reply::is_error), "{planned:?}");
+        if let Some(ddl) = ddl {
+            cluster.admin.query(ddl);
+        }
+        let (_, expected) = run(&direct);
+        assert!(!expected.iter().flatten().any(Reply::is_error), "{expected:?}");
         let (pid, replies) = run(&rivals.endpoint);
         assert!(backends.contains(&pid), "{statements:?} must run on a used backend");
         assert_eq!(replies, expected, "{statements:?}");
     }
 }
 
+/// The pool discards the plans after a function that it knows to change a setting. This one has
+/// been planned before it did.
 #[test]
 fn constants_follow_a_setting_that_their_function_changes() {
-    let schema = "CREATE FUNCTION constants(command text) RETURNS text LANGUAGE plpgsql AS $$ \
-        BEGIN EXECUTE command; \
+    let schema = "CREATE FUNCTION setup() RETURNS void LANGUAGE plpgsql AS 'BEGIN END'; \
+        CREATE FUNCTION constants() RETURNS text LANGUAGE plpgsql AS $$ BEGIN PERFORM setup(); \
         RETURN concat(extract(epoch FROM timestamptz '01/02/1970')::int, 1 = NULL); END $$";
-    let unchanged = "SELECT constants('SELECT')";
-    assert_no_earlier_plans(
-        schema,
-        &[
-            (unchanged, &["SELECT constants('SET LOCAL timezone = 13')"]),
-            (unchanged, &["SELECT constants('SET LOCAL transform_null_equals = on')"]),
-            (unchanged, &["SELECT constants($$SELECT set_config('datestyle', 'dmy', true)$$)"]),
-            ("SELECT constants(reverse('31 = enozemit LACOL TES'))", &[unchanged]),
-        ],
-    );
+    for change in [
+        "SET LOCAL timezone = 13",
+        "SET LOCAL transform_null_equals = on",
+        "PERFORM set_config('datestyle', 'dmy', true)",
+    ] {
+        let ddl = format!(
+            "CREATE OR REPLACE FUNCTION setup() RETURNS void LANGUAGE plpgsql AS $$ BEGIN {change}; END $$"
+        );
+        let call = "SELECT constants()";
+        assert_no_earlier_plans(schema, Some(&ddl), &[(call, &[call])]);
+    }
 }
 
 /// PostgreSQL keeps these plans since version 18. The table keeps the functions from being inlined.
@@ -294,6 +301,7 @@ fn sql_functions_use_no_plans_of_another_client() {
     let (epoch, escaped) = ("SELECT epoch()", "SELECT escaped()");
     assert_no_earlier_plans(
         schema,
+        None,
         &[
             (epoch, &["SET LOCAL timezone = 13", epoch]),
             (epoch, &["SELECT set_config('timezone', '13', true), epoch()"]),
@@ -320,6 +328,7 @@ fn a_function_keeps_no_relative_time_of_another_client() {
         ["SELECT compiled() = now()", "SELECT planned() = now()", "SELECT inlining() = now()"];
     assert_no_earlier_plans(
         RELATIVE_TIMES,
+        None,
         &[(compiled, &[compiled]), (planned, &[planned]), (inlining, &[inlining])],
     );
 }
