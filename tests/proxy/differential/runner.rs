@@ -98,7 +98,10 @@ impl Run<'_> {
             Port::Auto => (POOL_SIZE + usage.pinned + 1, usize::MAX),
             Port::Direct | Port::Rw => (usage.connected, usage.connected),
         };
-        wait_until(|| self.cluster.monitor.check_backends(role_max, total_max))
+        wait_until(|| self.cluster.monitor.check_backends(role_max, total_max)).map_err(|error| {
+            let stats = self.endpoint.proxy.iter().flat_map(|proxy| proxy.stats().cluster_stats());
+            format!("{error}; pinned: {:?}", Vec::from_iter(stats.flat_map(|stats| stats.pinned)))
+        })
     }
 
     fn replay(&mut self, record: &Record) -> Result<(), Fault> {
