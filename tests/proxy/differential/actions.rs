@@ -156,6 +156,12 @@ impl ActionChooser<'_> {
                 break statement;
             }
         };
+        // The proxy still reads `$1` as a setting's name, because the server may skip this Parse.
+        if statement.sql.contains("set_config($1") {
+            self.session.naming_statements.insert(name);
+        } else if !name.is_empty() {
+            self.session.may_be_pinned |= self.session.naming_statements.contains(name);
+        }
         self.session.arguments.insert(name, statement.argument);
         Request::Parse { name, sql: statement.sql }
     }

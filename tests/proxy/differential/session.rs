@@ -1,6 +1,6 @@
 //! The generator's model of one client session, built from its steps and PostgreSQL's replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_pgwire::protocol::{backend, transaction_status};
 
@@ -46,6 +46,8 @@ pub struct Session {
     pub copy: CopyStart,
     /// The argument that suits the statement last parsed under each name.
     pub arguments: BTreeMap<&'static str, Option<String>>,
+    /// The statements that have ever taken the name of a setting as their argument.
+    pub naming_statements: BTreeSet<&'static str>,
     /// The unnamed statement may be a COPY or a sleep, which an ordinary step must not execute.
     pub unnamed_is_reserved: bool,
     /// The statement with date literals is prepared, and the settings that it depends on are
