@@ -320,6 +320,10 @@ def patroni_recovery_settings():
     run("pg1", f"rm {CONFIG}/00000002.history")
     alter_system("RESET archive_cleanup_command")
     run("n1", promote)
+    # The standbys restart for a higher max_wal_senders, and Patroni can miss a change meanwhile.
+    for host in OLD:
+        until(f"{host} has restarted", lambda host=host: try_sql(host, "SHOW max_wal_senders") == ["32"])
+    until("Patroni's members stream", lambda: patronictl("list -f tsv").count("streaming") == len(OLD))
     set_for_standbys("recovery_min_apply_delay", "5s", "5s")
     refused("n1", demote, "has recovery_min_apply_delay")
     set_for_standbys("recovery_min_apply_delay", "null", "0")
