@@ -49,7 +49,7 @@ fn clients_per_epoll(port: SocketAddr) -> Vec<usize> {
     const ESTABLISHED: &str = "01";
     let local = format!(":{:04X}", port.port());
     let sockets = std::fs::read_to_string("/proc/self/net/tcp").expect("list the sockets");
-    let inodes: Vec<_> = sockets
+    let inodes: std::collections::BTreeSet<_> = sockets
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>())
         .filter(|fields| fields[1].ends_with(&local) && fields[3] == ESTABLISHED)
@@ -76,8 +76,12 @@ async fn clients_are_spread_over_all_threads() {
             until("the client is accepted", async || proxy.inner.client_count() == clients.len())
                 .await;
         }
-        let counts = clients_per_epoll(proxy.rw);
-        assert!(!counts.is_empty() && counts.iter().all(|count| *count == 10), "{counts:?}");
+        // The kernel's list repeats or omits sockets while others are opened. No client moves.
+        until("each thread has ten clients", async || {
+            let counts = clients_per_epoll(proxy.rw);
+            !counts.is_empty() && counts.iter().all(|count| *count == 10)
+        })
+        .await;
         clients = clients.into_iter().zip(0..).filter(|(_, n)| n % 4 > 0).map(|c| c.0).collect();
         until("ten clients have left", async || proxy.inner.client_count() == 30).await;
     }
