@@ -153,8 +153,12 @@ async fn a_statement_with_other_result_types_is_not_restored() {
     let row = current.query_one(&statement, &[]).await.expect("run the statement");
     assert_eq!(row.get::<_, f32>(0), 1.0);
     for (client, statement) in [captured, recent] {
-        let misread = client.query_one(&statement, &[]).await.map(|row| row.get::<_, i32>(0));
-        assert!(misread.is_err(), "{misread:?}");
+        // Drivers recognize the error by its routine, and prepare the statement again.
+        let error = client.query_one(&statement, &[]).await.unwrap_err();
+        let error = error.as_db_error().expect("the session continues");
+        let expected = ("0A000", Some("RevalidateCachedQuery"));
+        assert_eq!((error.code().code(), error.routine()), expected);
+        assert_eq!(client.query_one("TABLE t", &[]).await.expect("query").get::<_, f32>(0), 1.0);
     }
 }
 
@@ -190,6 +194,11 @@ async fn result_types_are_checked_however_they_were_described() {
         ("Q", "P s:(TABLE @)|D Ss|S", "B s|E|S"),
         ("Q PREPARE s AS TABLE @", "D Ss|S", "B s|E|S"),
         (wide.as_str(), "S", "B s|E|S"),
+        ("P s:TABLE @; |D Ss|S", "S", "B s|D|E|S"),
+        ("P s:UPDATE @ SET k = k RETURNING k -- all|D Ss|S", "S", "B s|E|S"),
+        ("P s:TABLE @|D Ss|S", "S", "Q EXECUTE s"),
+        ("P s:TABLE @|D Ss|S", "S", "Q DEALLOCATE s"),
+        ("P s:TABLE @|D Ss|S", "S", "P :BEGIN|B|E|B s|E|P :COMMIT|B|E|S"),
     ];
     let mut sessions = Vec::new();
     for table in ["t", "u"] {
@@ -210,7 +219,7 @@ async fn result_types_are_checked_however_they_were_described() {
         let expected = match oracle.run(request).await.as_str() {
             // Sessions rarely use their unnamed statement again, so only that is lost.
             "[0A000]<I>" if request == "B|E|S" => "[26000]<I>".to_owned(),
-            "[0A000]<I>" => "[57P01]".to_owned(),
+            "[0A000]<I>" if first.starts_with("Q PREPARE") => "[57P01]".to_owned(),
             replies => replies.to_owned(),
         };
         let replies = client.run(request).await;
