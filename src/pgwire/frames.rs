@@ -5,7 +5,7 @@
 //! relevant message is held until the rest arrives, since the receiver could not use a part of it
 //! anyway.
 
-use crate::protocol::frontend;
+use crate::protocol::{frontend, target};
 
 /// Size of a message header: type byte and length.
 pub const HEADER_BYTES: usize = 5;
@@ -19,6 +19,11 @@ const LENGTH_MAX: usize = 0x3fff_ffff;
 pub fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     let length = (4 + body.len()) as u32;
     [&[tag][..], &length.to_be_bytes(), body].concat()
+}
+
+/// Encodes a Close or a Describe of a prepared statement.
+pub fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
+    message(tag, &[&[target::STATEMENT], name, b"\0"].concat())
 }
 
 /// A message header has an invalid length.

@@ -6,6 +6,7 @@ mod described_types;
 pub(crate) mod hidden_settings;
 mod long_statement;
 pub(crate) mod migration;
+pub(crate) mod outdated_statement;
 pub(crate) mod protocol_state;
 mod reader_move;
 mod reader_reconnect;

@@ -4,8 +4,8 @@
 //! the client.
 
 use quorate_pgwire::error_response::error_field;
-use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, field, frontend, target};
+use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, message, statement_message};
+use quorate_pgwire::protocol::{backend, field, frontend};
 
 use crate::auth::login::parse_data_row;
 use crate::session::commit_guard::Barrier;
@@ -171,6 +171,5 @@ impl OwnQuery {
 }
 
 fn close_and_sync(statement: &[u8]) -> Vec<u8> {
-    let close = message(frontend::CLOSE, &[&[target::STATEMENT], statement, b"\0"].concat());
-    [close, message(frontend::SYNC, b"")].concat()
+    [statement_message(frontend::CLOSE, statement), message(frontend::SYNC, b"")].concat()
 }

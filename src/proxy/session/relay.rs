@@ -30,6 +30,7 @@ use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
 use crate::session::described_types::DescribedTypes;
 use crate::session::long_statement::StatementAssembler;
+use crate::session::outdated_statement::{RESULT_TYPE_CHANGED, is_error_of_replacement};
 use crate::session::protocol_state::ProtocolState;
 use crate::session::registry::{SessionControl, signals};
 use crate::session::snapshot::ResultTypes;
@@ -481,17 +482,21 @@ impl Relay {
         // The probe's replacements, by offset from the first message that starts in this read.
         let (mut edited, mut scanned) = (Vec::new(), 0);
         let (mut is_fatal, can_migrate) = (false, trace.is_some());
-        let inspect = |tag, body: &[u8], _| {
+        let mut outdated_length = None;
+        let inspect = |tag, body: &[u8], is_whole| {
             // An error that answers no request can only end the session.
             let ends_session = || {
                 (can_migrate && !protocol.is_busy() && !is_probing)
                     || error_field(body, field::SEVERITY_NONLOCALIZED) == Some("FATAL")
             };
-            if tag == backend::ERROR_RESPONSE && ends_session() {
-                is_fatal = true;
-                return ScanAction::Stop;
-            }
             if tag == backend::ERROR_RESPONSE {
+                is_fatal = ends_session();
+                if !is_fatal && is_whole && is_error_of_replacement(body) {
+                    outdated_length = Some(HEADER_BYTES + body.len());
+                }
+                if is_fatal || outdated_length.is_some() {
+                    return ScanAction::Stop;
+                }
                 trace.iter_mut().for_each(SessionTracker::failed);
             }
             guard.observe(tag, body);
@@ -533,6 +538,10 @@ impl Relay {
             Err(StopReason::ReceiverClosed) => return Poll::Ready(Err(RelayEvent::ClientClosed)),
             Err(_) => return Poll::Ready(Err(RelayEvent::ServerClosed)),
         };
+        if let Some(end) = outdated_length {
+            down.pending.splice(..end, message(backend::ERROR_RESPONSE, RESULT_TYPE_CHANGED));
+            down.needs_scan = true;
+        }
         let mut replies = Cow::Borrowed(&buffer[..length]);
         if let Some(probe) = probe {
             let (replies, first) = (replies.to_mut(), length - scanned);

@@ -230,12 +230,6 @@ impl SessionSnapshot {
             .collect()
     }
 
-    /// Returns the name of each prepared statement, including those from SQL `PREPARE`.
-    fn statement_names(&self) -> impl Iterator<Item = &str> {
-        let parsed = self.statements.iter().map(|(name, ..)| name.as_str());
-        parsed.chain(self.sql.iter().map(|(name, _)| name.as_str()))
-    }
-
     pub(super) fn listens(&self) -> bool {
         !self.channels.is_empty()
     }

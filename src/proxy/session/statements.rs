@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_pgwire::frames::message;
+use quorate_pgwire::frames::{message, statement_message};
 use quorate_pgwire::protocol::{backend, frontend, target};
 use quorate_pgwire::sql::{split_cstring, truncate_name};
 
@@ -144,7 +144,7 @@ impl ParsedStatements {
         let mut batch = message(frontend::PARSE, &[&b"\0"[..], text, b"\0", types].concat());
         let query = match self.described.results.get(&b""[..]) {
             Some(known) => {
-                batch.extend(message(frontend::DESCRIBE, &[target::STATEMENT, 0]));
+                batch.extend(statement_message(frontend::DESCRIBE, b""));
                 OwnQuery::unnamed(known.clone()?)
             }
             None => OwnQuery::command(),

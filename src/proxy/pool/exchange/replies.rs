@@ -13,12 +13,7 @@ use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
 use crate::reasons::PinReason;
 use crate::session::commit_guard::needs_body;
-
-/// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers
-/// recognize it by its routine, and prepare the statement again.
-const RESULT_TYPE_CHANGED: &[u8] =
-    b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
-    Fplancache.c\0RRevalidateCachedQuery\0\0";
+use crate::session::outdated_statement::RESULT_TYPE_CHANGED;
 
 /// Why the server's replies cannot simply be passed on. The connection is unusable afterwards.
 #[derive(Debug, PartialEq, Eq)]

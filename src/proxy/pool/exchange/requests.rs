@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use quorate_pgwire::frames::{self, FramingError, HEADER_BYTES, INSPECT_BYTES_MAX, message};
+use quorate_pgwire::frames::{
+    self, FramingError, HEADER_BYTES, INSPECT_BYTES_MAX, message, statement_message,
+};
 use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::sql::{split_cstring, truncate_name};
 
@@ -41,10 +43,6 @@ pub(crate) fn is_complete(tag: u8, length: usize, available: usize) -> bool {
             frontend::COPY_DATA => HEADER_BYTES,
             _ => length.min(INSPECT_BYTES_MAX),
         }
-}
-
-pub(super) fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
-    message(tag, &[&[target::STATEMENT], name, b"\0"].concat())
 }
 
 /// Returns the messages that run a statement under a name of the proxy, without a Sync.

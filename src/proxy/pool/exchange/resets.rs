@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_pgwire::frames::message;
+use quorate_pgwire::frames::{message, statement_message};
 use quorate_pgwire::protocol::{backend, frontend};
 use quorate_pgwire::quote;
 use quorate_pgwire::sql::{Lexer, Token, split_cstring, truncate_name};
@@ -143,7 +143,7 @@ impl Exchange {
         // DISCARD ALL fails in a query string with other statements.
         if let ([SettingCommand { is_discard: true, restores, .. }], 1) = (&commands[..], count) {
             // Like any simple query, it destroys the unnamed statement.
-            out.extend(super::requests::statement_message(frontend::CLOSE, b""));
+            out.extend(statement_message(frontend::CLOSE, b""));
             out.extend(internal_query("DISCARD ALL"));
             out.extend(restores.iter().flat_map(|sql| internal_query(sql)));
             out.extend(message(frontend::SYNC, b""));

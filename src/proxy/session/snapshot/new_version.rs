@@ -10,14 +10,15 @@
 //! `extract`, for example, returns `float8` in PostgreSQL 13 and `numeric` in 14.
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
-use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, field, frontend, target};
+use quorate_pgwire::frames::{HEADER_BYTES, message, statement_message};
+use quorate_pgwire::protocol::{backend, field, frontend};
 use quorate_pgwire::sql::split_cstring;
 
-use super::{ResultTypes, SessionSnapshot, query_message};
+use super::{ResultTypes, SessionSnapshot, parse_message, query_message};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::message_stream::MessageStream;
 use crate::session::described_types::DescribedResults;
+use crate::session::outdated_statement::{is_replacement, replacement};
 use crate::session::relay::MAX_RESPONSE_BYTES;
 
 /// Number of requests that are sent before their replies are read. More could fill the socket
@@ -35,8 +36,7 @@ pub(crate) fn result_types(body: &[u8]) -> ResultTypes {
 }
 
 pub(crate) fn describe_and_sync(name: &str) -> Vec<u8> {
-    let describe = [&[target::STATEMENT], name.as_bytes(), b"\0"].concat();
-    [message(frontend::DESCRIBE, &describe), message(frontend::SYNC, b"")].concat()
+    [statement_message(frontend::DESCRIBE, name.as_bytes()), message(frontend::SYNC, b"")].concat()
 }
 
 /// Returns why a client that has the `known` result types of a statement could misread its rows.
@@ -58,28 +58,41 @@ fn mismatch(
 
 impl SessionSnapshot {
     /// Checks that the statements restored on `server` have the result types that the client knows.
-    /// DDL can change them without an upgrade.
+    /// DDL can change them without an upgrade. Such a statement is [replaced](replacement) if
+    /// possible.
     pub(in crate::session) async fn verify_result_types(
         &self,
         results: &DescribedResults,
         server: &mut MessageStream,
         for_client: &mut Vec<u8>,
     ) -> Result<(), LoginFailure> {
-        let (mut described, mut requests) = (Vec::new(), Vec::new());
-        for name in self.statement_names() {
-            if let Some(known) = results.get(name.as_bytes()) {
-                described.push((name, known));
-                requests.push(describe_and_sync(name));
-            }
-        }
+        let refuse = |reason: String| {
+            let text = format!("the session cannot be migrated: {reason}");
+            Err(ErrorResponse::primary_changed(text).into())
+        };
+        let parsed = self.statements.iter().filter(|(_, sql, _)| !is_replacement(sql));
+        let described: Vec<_> = parsed
+            .map(|statement| (&statement.0, Some(statement)))
+            .chain(self.sql.iter().map(|(name, _)| (name, None)))
+            .filter_map(|(name, parsed)| Some((name, parsed, results.get(name.as_bytes())?)))
+            .collect();
+        let requests: Vec<_> = described.iter().map(|(name, ..)| describe_and_sync(name)).collect();
         let outcomes = run_requests(server, &requests, for_client).await?;
-        for ((name, known), outcome) in described.into_iter().zip(outcomes) {
-            if let Some(reason) = mismatch(name, known.as_ref(), outcome.as_ref().ok()) {
-                let text = format!("the session cannot be migrated: {reason}");
-                return Err(ErrorResponse::primary_changed(text).into());
-            }
+        let (mut reasons, mut replacements) = (Vec::new(), Vec::new());
+        for ((name, parsed, known), outcome) in described.into_iter().zip(outcomes) {
+            let Some(reason) = mismatch(name, known.as_ref(), outcome.as_ref().ok()) else {
+                continue;
+            };
+            // A statement that may still be valid must not fail at every use.
+            let (Some((_, sql, types)), Some(_)) = (parsed, known) else { return refuse(reason) };
+            let close = statement_message(frontend::CLOSE, name.as_bytes());
+            let parse = parse_message(&(name.clone(), replacement(sql), types.clone()));
+            replacements.push([close, parse, message(frontend::SYNC, b"")].concat());
+            reasons.push(reason);
         }
-        Ok(())
+        let outcomes = run_requests(server, &replacements, for_client).await?;
+        let failed = reasons.into_iter().zip(outcomes).find(|(_, outcome)| outcome.is_err());
+        failed.map_or(Ok(()), |(reason, _)| refuse(reason))
     }
 
     /// Restores this state in a new session, and returns it without the statements that the server
@@ -111,7 +124,7 @@ impl SessionSnapshot {
         restored.verify_result_types(results, server, for_client).await?;
 
         let request = |statement: &super::ParsedStatement| {
-            [super::parse_message(statement), describe_and_sync(&statement.0)].concat()
+            [parse_message(statement), describe_and_sync(&statement.0)].concat()
         };
         let parses: Vec<_> = self.statements.iter().map(request).collect();
         let outcomes = run_requests(server, &parses, for_client).await?;
