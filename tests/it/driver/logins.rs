@@ -280,27 +280,47 @@ async fn promotion_works_without_a_free_connection() {
     pair.switch_over().await;
 }
 
-/// Trusts all users over TCP, and asserts that the agent's role is still rejected there.
-async fn assert_trust_excludes_the_agent(member: &DriverMember) {
+/// Trusts all users, and asserts that the internal roles still cannot log in without a password.
+async fn assert_trust_excludes_internal_roles(member: &DriverMember) {
+    let site_role = "quorate_site_east";
+    member.session().query(&format!("CREATE ROLE {site_role} LOGIN REPLICATION")).await.unwrap();
     let mut duty = maintenance_duty(&[]);
-    duty.spec.hba = vec!["host all,replication all 127.0.0.1/32 trust".into()];
-    let port = member.settings.port;
-    for (replication, sql) in [("false", "SELECT 1"), ("true", "IDENTIFY_SYSTEM")] {
-        let log_in = |user: &str| {
-            let target = format!(
-                "host=127.0.0.1 port={port} dbname=postgres user={user} replication={replication}"
-            );
-            let mut psql = Command::new(quorate_harness::postgres_program("psql"));
-            psql.args(["-Xw", "-c", sql, "-d", &target]).env_remove("PGPASSWORD").output().unwrap()
-        };
-        eventually("postgres logs in without a password", || async {
-            retry_until_ready("maintenance", || member.db.maintain(&duty)).await;
-            log_in("postgres").status.success().then_some(())
-        })
-        .await;
-        let agent = log_in("quorate_agent");
-        let error = String::from_utf8_lossy(&agent.stderr);
-        assert!(error.contains("pg_hba.conf rejects"), "replication={replication}: {agent:?}");
+    duty.spec.hba = vec![
+        "host all,replication all 127.0.0.1/32 trust".into(),
+        "local all,replication all trust".into(),
+        format!("host replication \"{site_role}\" 192.0.2.1/32 scram-sha-256"),
+    ];
+    let log_in = |host: &str, user: &str, replication: &str| {
+        let target = format!(
+            "host={host} port={} dbname=template1 user={user} replication={replication} \
+             sslmode=disable passfile=/nonexistent",
+            member.settings.port
+        );
+        let sql = if replication == "false" { "SELECT 1" } else { "IDENTIFY_SYSTEM" };
+        let mut psql = Command::new(quorate_harness::postgres_program("psql"));
+        psql.args(["-Xw", "-c", sql, "-d", &target]).env_remove("PGPASSWORD").output().unwrap()
+    };
+    eventually("postgres logs in without a password", || async {
+        retry_until_ready("maintenance", || member.db.maintain(&duty)).await;
+        log_in("127.0.0.1", "postgres", "true").status.success().then_some(())
+    })
+    .await;
+    let socket = member.settings.layout.socket_dir.to_str().unwrap();
+    for user in ["quorate_agent", "quorate_replication", "quorate_rewind", site_role] {
+        for host in ["127.0.0.1", socket] {
+            for replication in ["false", "database", "true"] {
+                // This process may log in as the agent by peer authentication.
+                if user == "quorate_agent" && host == socket && replication != "true" {
+                    continue;
+                }
+                let output = log_in(host, user, replication);
+                let error = String::from_utf8_lossy(&output.stderr);
+                assert!(
+                    error.contains("pg_hba.conf rejects") || error.contains("no password supplied"),
+                    "{user} at {host}, replication={replication}: {output:?}"
+                );
+            }
+        }
     }
 }
 
@@ -310,7 +330,7 @@ async fn the_login_database_is_found_among_many() {
 
     let env = DriverEnv::new();
     let (a, ..) = super::harness::first_primary(&env).await;
-    assert_trust_excludes_the_agent(&a).await;
+    assert_trust_excludes_internal_roles(&a).await;
     let mut session =
         SqlSession::new(a.session().target().with_database("template1"), TEST_TIMEOUT);
     session.query("DROP DATABASE postgres WITH (FORCE)").await.unwrap();
