@@ -4,6 +4,8 @@
 //! matching rule wins, so ours come first. The file does not depend on the member's role, because
 //! libpq stops trying other hosts once one rejects it here.
 
+use std::collections::BTreeSet;
+
 use quorate_domain::spec::hba::{self, COLLATION_MISMATCH_DATABASE};
 use quorate_domain::spec::hba_order::rule_parts;
 
@@ -115,8 +117,8 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
             text.push_str(&format!("{kind} postgres \"{replication}\" {peer} scram-sha-256\n"));
         }
     }
-    // That role is a superuser, and one of the operator's rules may trust all users.
-    text.push_str(&format!("{}\n", remote_agent_rule()));
+    // These roles can read all data or acknowledge commits, and the operator may trust all users.
+    text.push_str(&(internal_role_rejections(&rules.replication, &rules.rewind).join("\n") + "\n"));
     let defaults = DEFAULT_RULES.map(str::to_owned);
     let operator = if rules.operator.is_empty() { &defaults[..] } else { &rules.operator };
     if rules.admits == Admission::Superuser {
@@ -125,10 +127,12 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     if rules.admits != Admission::All {
         text.push_str(&(reject_rules().join("\n") + "\n"));
     }
+    let site_roles = site_roles(operator);
     for (i, rule) in operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
             return Err(Error { what: format!("pg_hba.conf rule {}", i + 1), why });
         }
+        text.extend(for_site_roles(rule, &site_roles));
         text.push_str(rule);
         text.push('\n');
     }
@@ -173,10 +177,53 @@ fn for_superuser(rule: &str, superuser: &str) -> Option<String> {
     Some(fields.join(" ") + "\n")
 }
 
+/// Returns the roles of other sites' agents that the rules name, quoted.
+fn site_roles(rules: &[String]) -> BTreeSet<String> {
+    let users = rules.iter().filter_map(|rule| hba::tokenize(rule.as_bytes()).into_iter().nth(2));
+    let names = users.flatten().filter_map(|user| String::from_utf8(user.text).ok());
+    let is_plain = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    names
+        .filter(|name| name.starts_with(hba::SITE_ROLE_PREFIX) && is_plain(name))
+        .map(|name| format!("\"{name}\""))
+        .collect()
+}
+
+/// Returns a rule that asks `site_roles` for their password wherever `rule` might admit them without
+/// one. They cannot be rejected up front, because their own rules are among the operator's.
+fn for_site_roles(rule: &str, site_roles: &BTreeSet<String>) -> Option<String> {
+    let [.., method] = rule_parts(rule);
+    if site_roles.is_empty() || !["trust", "ident", "peer"].contains(&method.as_str()) {
+        return None;
+    }
+    let is_wildcard =
+        |user: &hba::Token| user.text.starts_with(b"/") || user.text == b"all" && !user.is_quoted;
+    if !hba::tokenize(rule.as_bytes()).get(2)?.iter().any(is_wildcard) {
+        return None;
+    }
+    let mut fields = hba::split_fields(rule)?;
+    let options = fields.split_off(fields.iter().rposition(|field| *field == method)?);
+    // The extra database marks the rule as generated.
+    fields[1] = format!("{},{COLLATION_MISMATCH_DATABASE}", fields[1]);
+    fields[2] = site_roles.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+    fields.push("scram-sha-256".to_owned());
+    fields.extend(options.into_iter().filter(|option| option.starts_with("client")));
+    Some(fields.join(" ") + "\n")
+}
+
 fn agent_rule() -> String {
     format!("local all \"{AGENT_ROLE}\" peer map={AGENT_IDENT_MAP}")
 }
 
+/// Returns the rules that keep all later ones from applying to the internal roles.
+fn internal_role_rejections(replication: &str, rewind: &str) -> [String; 2] {
+    let roles = format!("\"{AGENT_ROLE}\",\"{replication}\",\"{rewind}\"");
+    [
+        format!("local all,replication {roles} reject"),
+        format!("host all,replication {roles} all reject"),
+    ]
+}
+
+/// Returns the rule that the files of earlier releases have instead of [`internal_role_rejections`].
 fn remote_agent_rule() -> String {
     format!("host all,replication \"{AGENT_ROLE}\" all reject")
 }
@@ -199,6 +246,7 @@ pub fn is_generated_map(line: &str) -> bool {
 pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule()
         || line.trim() == remote_agent_rule()
+        || internal_role_rejections(replication, rewind).iter().any(|rule| rule == line.trim())
         || line.contains(&format!(",{COLLATION_MISMATCH_DATABASE} "))
         || superuser_peer_rules(superuser).iter().any(|rule| rule == line.trim())
     {
@@ -279,6 +327,23 @@ mod tests {
     }
 
     #[test]
+    fn site_roles_need_a_password_where_all_users_need_none() {
+        let operator = [
+            "hostssl all all ::1 ffff:: ident map=m clientcert=verify-ca",
+            "host all app all trust",
+            "hostssl all all all cert",
+            "host replication \"quorate_site_a\" 10.2.0.1/32 scram-sha-256",
+        ];
+        let text = render(&rules(&operator)).unwrap();
+        let added = format!(
+            "hostssl all,{COLLATION_MISMATCH_DATABASE} \"quorate_site_a\" ::1 ffff:: scram-sha-256 \
+             clientcert=verify-ca"
+        );
+        assert!(text.ends_with(&format!("{added}\n{}\n", operator.join("\n"))), "{text}");
+        assert!(is_generated_rule(&added, "admin", "replicator", "rewinder"));
+    }
+
+    #[test]
     fn generated_rules_come_first() {
         let text = render(&rules(&["host all all 10.0.0.0/8 md5"])).unwrap();
         let lines: Vec<_> = text.lines().skip(1).collect();
@@ -289,11 +354,13 @@ mod tests {
         assert_eq!(lines[4], "host replication \"replicator\" 10.0.0.1/32 scram-sha-256");
         assert_eq!(lines[7], "host postgres \"rewinder\" fd00::1/128 scram-sha-256");
         assert_eq!(lines[8], "host replication \"replicator\" db3.example scram-sha-256");
-        assert_eq!(lines[10], "host all,replication \"quorate_agent\" all reject");
-        assert_eq!(lines[11..], ["host all all 10.0.0.0/8 md5"]);
+        let roles = "\"quorate_agent\",\"replicator\",\"rewinder\"";
+        assert_eq!(lines[10], format!("local all,replication {roles} reject"));
+        assert_eq!(lines[11], format!("host all,replication {roles} all reject"));
+        assert_eq!(lines[12..], ["host all all 10.0.0.0/8 md5"]);
         let theirs =
             lines.iter().filter(|l| !is_generated_rule(l, "admin", "replicator", "rewinder"));
-        assert_eq!(theirs.collect::<Vec<_>>(), [&lines[11]]);
+        assert_eq!(theirs.collect::<Vec<_>>(), [&lines[12]]);
         let syncs = HbaConfig { slot_sync: true, ..rules(&["host all all 10.0.0.0/8 md5"]) };
         let text = render(&syncs).unwrap();
         assert!(text.contains("host postgres \"replicator\" 10.0.0.1/32 scram-sha-256"), "{text}");
@@ -352,7 +419,7 @@ mod tests {
         #[test]
         fn rules_cannot_inject_lines(line in "(?s).*") {
             if let Ok(text) = render(&rules(&[&line])) {
-                prop_assert_eq!(text.lines().count(), 13);
+                prop_assert_eq!(text.lines().count(), 14);
             }
         }
     }
