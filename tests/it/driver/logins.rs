@@ -196,6 +196,7 @@ async fn access_of_other_members_is_restored() {
         })
         .await;
     }
+    assert_reopening_admits_nobody_else(&pair).await;
     // All of it is needed now: for an ordered change, and for the way back after a crash.
     pair.switch_over().await;
     pair.standby.db.may_rewind(&pair.duty).await.unwrap();
@@ -203,6 +204,30 @@ async fn access_of_other_members_is_restored() {
     pair.standby.prove_stopped().await;
     pair.standby.clone_and_start(&pair.duty).await;
     pair.standby.wait_for_streaming(pair.epoch).await;
+}
+
+/// Asserts that the owner and the grantees of a closed database `postgres` stay out of it, and that
+/// an open one keeps its privileges.
+async fn assert_reopening_admits_nobody_else(pair: &MemberPair) {
+    use quorate_postgres::auth::internal_roles::{LoginDatabaseState, login_database_state};
+
+    let target = pair.primary.session().target().with_database("template1");
+    let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
+    session.query("ALTER DATABASE postgres IS_TEMPLATE true").await.unwrap();
+    assert_eq!(login_database_state(&mut session).await.unwrap().0, LoginDatabaseState::Open);
+    let close = "CREATE ROLE keeper; CREATE ROLE \"A Guest\"; ALTER DATABASE postgres OWNER TO keeper; \
+        GRANT CONNECT ON DATABASE postgres TO \"A Guest\"; \
+        ALTER DATABASE postgres IS_TEMPLATE false CONNECTION LIMIT 0";
+    session.query(close).await.unwrap();
+    eventually("the database is open", || async {
+        pair.run_maintenance().await;
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
+        (login_database_state(&mut session).await.ok()?.0 == LoginDatabaseState::Open).then_some(())
+    })
+    .await;
+    let admitted = "SELECT FROM pg_roles WHERE rolname IN ('keeper', 'A Guest') \
+        AND has_database_privilege(oid, 'postgres', 'CONNECT')";
+    assert!(session.query(admitted).await.unwrap().is_empty());
 }
 
 /// A login trigger that writes makes a standby refuse every session except the agent's.

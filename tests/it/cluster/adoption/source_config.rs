@@ -120,6 +120,11 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     old.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
     old.sql("ALTER DATABASE postgres SET role = pg_signal_backend");
     write("main.conf", &format!("{main}max_files_per_process = 500\n"));
+    let allow_connections = |allows: bool| {
+        let sql = format!("ALTER DATABASE postgres ALLOW_CONNECTIONS {allows}");
+        postgres("psql", &["-h", etc, "-p", "5433", "-U", "postgres", "-c", &sql, "template1"]);
+    };
+    allow_connections(false);
     node.start();
     let assert_preview = async |expected: &[&str]| {
         let dry = dry_run(cluster, &[]).await;
@@ -131,8 +136,11 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
         "main.conf was changed",
         "would match before",
         "pg_hba.conf lacks",
+        "ALTER DATABASE postgres ALLOW_CONNECTIONS true",
+        "quorate_rewind",
     ])
     .await;
+    allow_connections(true);
     old.sql("SET ROLE NONE; ALTER DATABASE postgres RESET role; SELECT pg_reload_conf()");
     cluster.must(&UNSET_HBA).await;
     assert_preview(&["max_files_per_process is taken from the running", "ready once"]).await;

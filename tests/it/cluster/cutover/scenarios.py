@@ -576,6 +576,12 @@ def unsafe_source():
         alter_system(f"SET {name} = off")
         refused("n1", follow, f"{name} is off")
         alter_system(f"RESET {name}")
+    psql = "psql postgresql://postgres:secret@10.0.0.1/template1"
+    fixes = {"CONNECTION LIMIT 0": "CONNECTION LIMIT -1", "ALLOW_CONNECTIONS false": "ALLOW_CONNECTIONS true"}
+    for closed, fix in fixes.items():
+        run("pg1", f"{psql} -c 'ALTER DATABASE postgres {closed}'")
+        refused("n1", follow, fix)
+        run("pg1", f"{psql} -c 'ALTER DATABASE postgres {fix}'")
     run("n1", follow)
 
     print("-- a later change raises an alarm")
