@@ -10,6 +10,7 @@ use quorate_domain::state::adoption::import::{
 };
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
+use quorate_postgres::auth::internal_roles::SETUP_NOTICE;
 use quorate_postgres::data_dir::replay_plan::ReplayFiles;
 use tokio::net::TcpStream;
 
@@ -323,7 +324,7 @@ impl Setup {
         if last.is_none() {
             let text = "on the members, Quorate's rules for its own roles and for local logins of \
                         postgres precede the imported ones";
-            preview.warnings.push(text.to_owned());
+            preview.warnings.extend([text, SETUP_NOTICE].map(str::to_owned));
         }
         match last == Some(checksum) {
             true => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_config::{Config, MemberConfig, NodeSecrets};
 use quorate_pb::v1;
 use quorate_postgres::auth::credentials::Credentials;
+use quorate_postgres::auth::internal_roles::LoginDatabaseState;
 use quorate_postgres::source::{LoginPolicy, ServerState, SourceSession, access};
 use quorate_postgres::sql::connection;
 use tokio::time::{Instant, sleep};
@@ -90,7 +91,18 @@ impl LocalMember {
 }
 
 fn login_failure(address: &str, error: &connection::Error) -> Failure {
-    Failure::refused(format!("{address}: {error}"), LOGIN_HINT)
+    // The SQLSTATEs invalid_catalog_name and object_not_in_prerequisite_state.
+    let problem = match error {
+        connection::Error::Server { code, .. } if code == "3D000" => {
+            LoginDatabaseState::Missing.import_problem()
+        }
+        connection::Error::Server { code, .. } if code == "55000" => {
+            LoginDatabaseState::Closed.import_problem()
+        }
+        _ => None,
+    };
+    let reason = problem.map_or_else(|| error.to_string(), str::to_owned);
+    Failure::refused(format!("{address}: {reason}"), LOGIN_HINT)
 }
 
 /// A server that has answered.

@@ -198,7 +198,11 @@ async fn ensure_internal_database(
         .query(&format!("SET statement_timeout = {}", CREATE_DATABASE_TIMEOUT.as_millis()))
         .await?;
     let (entrance, ..) = internal_roles::login_database_state(&mut session).await?;
-    for statement in internal_roles::reopen_login_database(&entrance, credentials) {
+    let grantees = match entrance {
+        LoginDatabaseState::Closed => internal_roles::login_database_grantees(&mut session).await?,
+        LoginDatabaseState::Open | LoginDatabaseState::Missing => Vec::new(),
+    };
+    for statement in internal_roles::reopen_login_database(&entrance, &grantees, credentials) {
         match session.query(&statement).await {
             // duplicate_database: it was created concurrently.
             Err(Error::Server { code, .. }) if code == "42P04" => {}

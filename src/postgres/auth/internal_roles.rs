@@ -186,6 +186,33 @@ pub enum LoginDatabaseState {
     Closed,
 }
 
+impl LoginDatabaseState {
+    /// Returns why a server with such a database cannot be adopted or followed, and the fix.
+    pub fn import_problem(&self) -> Option<&'static str> {
+        match self {
+            Self::Open => None,
+            Self::Missing => Some(
+                "database postgres does not exist, and Quorate's roles log in to it; on the running \
+                 primary, run CREATE DATABASE postgres; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC",
+            ),
+            Self::Closed => Some(
+                "database postgres is closed to connections, and Quorate's roles log in to it; on \
+                 the running primary, revoke CONNECT on it from PUBLIC and others who must stay out, \
+                 and run ALTER DATABASE postgres ALLOW_CONNECTIONS true CONNECTION LIMIT -1",
+            ),
+        }
+    }
+}
+
+/// What an adoption, or following a source, changes in the inherited data.
+pub const SETUP_NOTICE: &str = "the roles quorate_agent, quorate_replication and quorate_rewind are \
+    created, and take the place of any with these names; in database postgres, they get the \
+    privileges that they need, and PL/pgSQL is installed if it is missing";
+
+/// Query for whether the login database accepts our roles. It has no row if there is none.
+pub(crate) const IS_OPEN_SQL: &str = "SELECT datallowconn AND datconnlimit <> 0 AS open \
+    FROM pg_database WHERE datname = 'postgres' AND datconnlimit <> -2";
+
 /// Returns the state of the database that Quorate's internal roles log in to, the names of other
 /// databases that accept connections, and whether this session is in that login database. Works
 /// from any database.
@@ -194,7 +221,7 @@ pub async fn login_database_state(
 ) -> Result<(LoginDatabaseState, Vec<String>, bool), Error> {
     let sql = "SELECT datname, datallowconn AND datconnlimit <> 0 AS open, \
                datname = current_database() AS here FROM pg_database \
-               WHERE NOT datistemplate AND (datallowconn OR datname = 'postgres') \
+               WHERE (datallowconn AND NOT datistemplate OR datname = 'postgres') \
                AND datconnlimit <> -2 ORDER BY datname <> 'postgres', oid LIMIT 100";
     let (mut state, mut others, mut here) = (LoginDatabaseState::Missing, Vec::new(), false);
     for row in session.query(sql).await?.iter().filter(|row| !row.is_unreadable("datname")) {
@@ -213,10 +240,25 @@ pub async fn login_database_state(
     Ok((state, others, here))
 }
 
+/// Returns the quoted names of the roles, other than superusers, that hold CONNECT on the login
+/// database. That includes its owner.
+pub async fn login_database_grantees(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    let sql = "SELECT DISTINCT rolname FROM pg_database, \
+               aclexplode(coalesce(datacl, acldefault('d', datdba))) JOIN pg_roles r ON r.oid = grantee \
+               WHERE datname = 'postgres' AND privilege_type = 'CONNECT' AND NOT rolsuper";
+    let rows = session.query(sql).await?;
+    let readable = rows.iter().filter(|row| !row.is_unreadable("rolname"));
+    readable.map(|row| Ok(quote::identifier(row.text("rolname")?))).collect()
+}
+
 /// Returns statements that let Quorate's internal roles connect again to the database that they log
-/// in to, after it was dropped or closed to connections. It stays closed to other users. Run the
-/// statements one at a time.
-pub fn reopen_login_database(state: &LoginDatabaseState, credentials: &Credentials) -> Vec<String> {
+/// in to, after it was dropped or closed to connections. It stays closed to other users, including
+/// the [`login_database_grantees`]. Run the statements one at a time.
+pub fn reopen_login_database(
+    state: &LoginDatabaseState,
+    grantees: &[String],
+    credentials: &Credentials,
+) -> Vec<String> {
     let mut all = match state {
         LoginDatabaseState::Open => return Vec::new(),
         LoginDatabaseState::Missing => {
@@ -224,7 +266,8 @@ pub fn reopen_login_database(state: &LoginDatabaseState, credentials: &Credentia
         }
         LoginDatabaseState::Closed => Vec::new(),
     };
-    all.push(format!("REVOKE CONNECT ON DATABASE \"{DEFAULT_DATABASE}\" FROM PUBLIC"));
+    let others = [&["PUBLIC".to_owned()][..], grantees].concat().join(", ");
+    all.push(format!("REVOKE CONNECT ON DATABASE \"{DEFAULT_DATABASE}\" FROM {others} CASCADE"));
     all.extend([&credentials.replication, &credentials.rewind].map(|l| grant_connect(l.user())));
     if *state == LoginDatabaseState::Closed {
         all.push(format!(
@@ -455,6 +498,9 @@ mod tests {
         let shared = Credentials { rewind: login("replicator"), ..credentials };
         let made = |all: &[String]| all.iter().filter(|s| s.contains("CREATE ROLE")).count();
         assert_eq!((made(&all), made(&setup_statements(&shared))), (3, 2));
-        assert_eq!(reopen_login_database(&LoginDatabaseState::Open, &shared), Vec::<String>::new());
+        assert_eq!(
+            reopen_login_database(&LoginDatabaseState::Open, &[], &shared),
+            Vec::<String>::new()
+        );
     }
 }

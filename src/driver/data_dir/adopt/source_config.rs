@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::Error;
 use quorate_domain::spec::preload_libraries::SHARED_SETTING;
 use quorate_host::fs;
+use quorate_postgres::auth::internal_roles::SETUP_NOTICE;
 use quorate_postgres::config::libraries;
 use quorate_postgres::data_dir::adopt::running_server::{self, FileTimes, LoadedConfig};
 use quorate_postgres::data_dir::adopt::{self, AdoptedConfig, ConfigPaths};
@@ -85,9 +86,11 @@ impl PgDatabase {
                 format!("{name} is taken from the running server, whose files have another value")
             }));
             times.retain(|file| checks.file_times.contains(file));
-            let paths = paths.clone();
+            let (paths, database) = (paths.clone(), loaded.login_database());
             checks.differences =
                 self.inspect_files(move |_| loaded.differences(&paths, &times)).await?;
+            // Like a difference, it can end without a change to any file.
+            checks.differences.extend(database.import_problem().map(str::to_owned));
         }
         if !checks.has_valid_settings {
             let pgdata = &self.settings.layout.pgdata;
@@ -133,6 +136,7 @@ impl PgDatabase {
              and hactl psql needs --user"
                 .to_owned(),
         );
+        warnings.push(SETUP_NOTICE.to_owned());
         self.check_data(config, is_running).await
     }
 

@@ -12,8 +12,10 @@ use tokio::runtime::Handle;
 use super::auth_files::AuthFileReader;
 use super::start_options::{OPTIONS_FILE, StartOptions};
 use super::{AdoptedConfig, Error, read_access_rules};
+use crate::auth::internal_roles::{IS_OPEN_SQL, LoginDatabaseState};
 use crate::source::SourceSession;
 use crate::sql::connection;
+use crate::sql::session::single_row;
 
 /// The last value of a name is in force. `pg_settings` alone lacks custom parameters, and shows the
 /// overrides of the session, its role and its database. The write fence must not hide the durability.
@@ -105,6 +107,10 @@ pub async fn read(session: &Arc<SourceSession>) -> Result<AdoptedConfig, connect
         values.insert(row.parse("name")?, row.optional("setting")?.unwrap_or_default().to_owned());
     }
     config.problems.extend(session.values(INVALID_LINES).await?);
+    // A connection limit does not keep this session out.
+    if !single_row(session.query(IS_OPEN_SQL).await?)?.flag("open")? {
+        config.problems.extend(LoginDatabaseState::Closed.import_problem().map(str::to_owned));
+    }
     let files: Vec<_> = files.iter().map(|path| quote::literal(&path.to_string_lossy())).collect();
     let changed = format!(
         "SELECT value FROM unnest(ARRAY[{}]::text[]) value, pg_stat_file(value, true) \

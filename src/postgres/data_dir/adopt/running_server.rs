@@ -9,6 +9,7 @@ use serde::Deserialize;
 
 use super::ConfigPaths;
 use crate::auth::credentials::Login;
+use crate::auth::internal_roles::{IS_OPEN_SQL, LoginDatabaseState};
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{Command, OsUser};
 
@@ -16,7 +17,7 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `pg_hba_file_rules` shows the file, not the loaded rules. They are equal if the file is valid and
 /// older than the last reload.
-const QUERY: &str = "SELECT json_build_object(
+const FIELDS: &str = "
     'loaded_us', (extract(epoch FROM pg_conf_load_time()) * 1e6)::int8,
     'files', ARRAY[current_setting('config_file'), current_setting('hba_file'),
                    current_setting('ident_file')],
@@ -24,7 +25,7 @@ const QUERY: &str = "SELECT json_build_object(
     'overrides', (SELECT coalesce(json_object_agg(lower(name), current_setting(name)), '{}')
                   FROM pg_settings WHERE name !~ '^(config|hba|ident)_file$|^data_directory$'
                   AND (pending_restart AND source <> 'command line'
-                       OR name = 'DateStyle' AND source = 'environment variable')))";
+                       OR name = 'DateStyle' AND source = 'environment variable'))";
 
 /// Configuration files and directories with their modification times.
 pub type FileTimes = Vec<(PathBuf, Option<SystemTime>)>;
@@ -35,6 +36,8 @@ pub struct LoadedConfig {
     loaded_us: u64,
     files: [PathBuf; 3],
     invalid_hba_line: Option<u32>,
+    /// Whether the database `postgres` accepts connections, if it exists.
+    is_database_open: Option<bool>,
     /// Values in force that neither the files nor the command line have.
     pub overrides: BTreeMap<String, String>,
 }
@@ -61,25 +64,45 @@ impl LoadedConfig {
             "::" => Some("::1"),
             address => Some(address),
         };
+        let query =
+            format!("SELECT json_build_object({FIELDS}, 'is_database_open', ({IS_OPEN_SQL}))");
         let mut error = "the server does not accept connections".to_owned();
         for host in socket.into_iter().chain(address.map(PathBuf::from)) {
-            let psql = Command::new(&binaries.program("psql"), user, PROGRAM_TIMEOUT)
-                .args(["-XAtqw", "-d", "postgres", "-U", superuser.user(), "-p", line(3)])
-                .args(["-c", QUERY, "-h"])
-                .arg(host)
-                .env("PGPASSWORD", superuser.password().reveal())
-                .env("PGOPTIONS", crate::sql::connection::SQL_OPTIONS)
-                .env("PGCLIENTENCODING", "UTF8");
-            error = match psql.run().await {
-                Ok(output) if output.success => {
-                    let parsed = serde_json::from_str(&output.stdout);
-                    return parsed.map_err(|e| QueryError(e.to_string()));
+            // The second database serves to find out that the first is closed or missing.
+            for database in ["postgres", "template1"] {
+                let psql = Command::new(&binaries.program("psql"), user, PROGRAM_TIMEOUT)
+                    .args(["-XAtqw", "-d", database, "-U", superuser.user(), "-p", line(3)])
+                    .args(["-c", query.as_str(), "-h"])
+                    .arg(&host)
+                    .env("PGPASSWORD", superuser.password().reveal())
+                    .env("PGOPTIONS", crate::sql::connection::SQL_OPTIONS)
+                    .env("PGCLIENTENCODING", "UTF8");
+                match psql.run().await {
+                    Ok(output) if output.success => {
+                        let parsed = serde_json::from_str(&output.stdout);
+                        return parsed.map_err(|e| QueryError(e.to_string()));
+                    }
+                    Ok(output) if database == "postgres" => {
+                        output.stderr.lines().next().unwrap_or_default().clone_into(&mut error);
+                    }
+                    Ok(_) => {}
+                    Err(e) => {
+                        error = e.to_string();
+                        break;
+                    }
                 }
-                Ok(output) => output.stderr.lines().next().unwrap_or_default().to_owned(),
-                Err(e) => e.to_string(),
-            };
+            }
         }
         Err(QueryError(error))
+    }
+
+    /// Returns the state of the database that Quorate's roles would log in to.
+    pub fn login_database(&self) -> LoginDatabaseState {
+        match self.is_database_open {
+            Some(true) => LoginDatabaseState::Open,
+            Some(false) => LoginDatabaseState::Closed,
+            None => LoginDatabaseState::Missing,
+        }
     }
 
     /// Lists the reasons why the files may not be what the server runs with. `times` has the files
