@@ -12,7 +12,7 @@ use crate::failure::Failure;
 
 fn init(config: &Value, data_dir: &str) -> Result<(String, [Config; 2]), Failure> {
     let cluster = json!({"scope": "15/shop", "members": [
-        {"name": "DB1.example", "role": "leader", "host": "10.0.0.1", "port": 5433},
+        {"name": "DB1.example", "role": "leader", "host": "10.0.0.1", "port": 5433, "site": "east"},
         {"name": "db2", "role": "replica", "host": "db2", "api_url": "http://db2:8009/patroni",
          "tags": {"failover_priority": 0, "nostream": true, "rack": 7,
                   "nosync": false, "sync_priority": 0}},
@@ -43,6 +43,7 @@ fn every_key_is_translated_or_listed() {
     for key in ["ttl", "new_key", "plugins", "nostream", "callbacks", "rewind", "restore_command"] {
         assert!(report.contains(key), "{key}: {report}");
     }
+    assert!(report.contains("site of db1-example"), "{report}");
     assert!(!report.contains("hunter2"), "{report}");
     let (name, spec) = first.clusters.first_key_value().unwrap();
     assert_eq!(name.as_str(), "pg-15-shop");
@@ -73,6 +74,11 @@ fn guesses_and_weaker_durability_are_refused() {
         (json!({"synchronous_mode": true, "synchronous_node_count": 3}), "/data", "node_count"),
         (json!({}), "/data/DB1.example", "data directory of db2"),
         (json!({}), "relative", "--data-dir"),
+        (
+            json!({"synchronous_mode": true, "synchronous_cross_site": "remote_only"}),
+            "/data",
+            "--zone",
+        ),
     ] {
         let error = format!("{:?}", init(&config, data_dir).map(drop).unwrap_err());
         assert!(error.contains(expected), "{error}");
