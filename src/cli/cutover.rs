@@ -13,7 +13,7 @@ mod fence;
 pub(crate) mod follow;
 mod import;
 mod manager;
-mod patroni;
+pub(crate) mod patroni;
 pub(crate) mod patroni_api;
 mod permit;
 pub(crate) mod promote;

@@ -280,7 +280,7 @@ impl Setup {
             preview.problems.extend(standby.problems);
         }
         if let Some(patroni) = &self.patroni {
-            preview.problems.extend(patroni.lag_problem(spec));
+            preview.problems.extend(patroni.durability_problem(side, spec));
             if data
                 .parameters
                 .get("shared_preload_libraries")
@@ -302,8 +302,8 @@ impl Setup {
         let shares_hosts =
             side.status.members.iter().any(|m| self.config.addresses.contains(&m.address));
         if self.patroni.as_ref().and_then(Patroni::write_quorum).is_some_and(|(_, min)| min > 0) {
-            let text = "with synchronous_mode_strict, members acknowledge commits while Patroni has no \
-                        standby; a manual failover in Patroni would then lose those commits";
+            let text = "with synchronous_mode_strict, members acknowledge commits while a Patroni before \
+                        5.0 has no standby; a manual failover in Patroni would then lose those commits";
             preview.warnings.push(text.to_owned());
         }
         if shares_hosts && data.source.write_quorum > 0 {

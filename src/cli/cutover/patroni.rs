@@ -3,6 +3,7 @@
 //! The setting is in Patroni's DCS, so it holds for all members and across restarts. Stopping
 //! PostgreSQL would not do: Patroni starts it again as a primary.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use quorate_config::Address;
@@ -23,6 +24,8 @@ use crate::failure::Failure;
 
 /// Prefix of the keys in `SourceConfig.manager` that have the API URL of each server address.
 const URL_PREFIX: &str = "patroni ";
+/// From version 5, the rules for a server's role replace `pg_hba`.
+const HBA_KEYS: [&str; 4] = ["pg_hba", "pg_hba_primary", "pg_hba_replica", "pg_hba_standby_leader"];
 /// Earlier versions demote with an immediate shutdown, which can leave commits unsent.
 const VERSION_MIN: [u32; 2] = [4, 1];
 /// Patroni does nothing for a second after it reloads PostgreSQL. That must not fall into the pause.
@@ -45,6 +48,7 @@ pub(super) struct Patroni {
     config: Value,
     /// Whether a switchover or restart is pending, whose shutdown would look like the demotion.
     has_schedule: bool,
+    commits_across_sites: bool,
 }
 
 fn is_on(value: &Value) -> bool {
@@ -61,6 +65,24 @@ fn lag_problem(config: &Value, spec: &ClusterSpec) -> Option<String> {
              run `hactl config set max_lag_bytes={limit} --no-wait`"
         )
     })
+}
+
+/// Checks whether Patroni takes its synchronous standbys from other sites, as it can from version 5.
+/// The arguments are the responses of `/cluster` and `/config`.
+pub(crate) fn commits_across_sites(cluster: &Value, config: &Value) -> bool {
+    let mode = text(&config["synchronous_cross_site"]).unwrap_or_default().to_ascii_lowercase();
+    let mut members = cluster["members"].as_array().into_iter().flatten();
+    is_on(&config["synchronous_mode"])
+        && ["remote_only", "prefer_remote"].contains(&mode.as_str())
+        && members.any(|member| !member["site"].is_null())
+}
+
+/// Returns the keys of the dynamic configuration that have access rules.
+fn dynamic_rule_keys(config: &Value) -> impl Iterator<Item = &'static str> {
+    let has_rules = move |key: &&str| {
+        config["postgresql"][*key].as_array().is_some_and(|rules| !rules.is_empty())
+    };
+    HBA_KEYS.into_iter().filter(has_rules)
 }
 
 /// Returns the API URL of the Patroni that runs the server at `address`.
@@ -87,8 +109,14 @@ impl Patroni {
             None => ApiCredentials::load(&local.file)?,
         };
         let api = PatroniApi::new(first, &credentials)?;
-        let mut patroni =
-            Self { api, urls, members: Vec::new(), config: Value::Null, has_schedule: false };
+        let mut patroni = Self {
+            api,
+            urls,
+            members: Vec::new(),
+            config: Value::Null,
+            has_schedule: false,
+            commits_across_sites: false,
+        };
         patroni.refresh().await?;
         Ok(patroni)
     }
@@ -121,6 +149,7 @@ impl Patroni {
         };
         self.members =
             cluster["members"].as_array().into_iter().flatten().filter_map(member).collect();
+        self.commits_across_sites = commits_across_sites(&cluster, &config);
         self.config = config;
         // `/config` comes from the member's cache, and `/cluster` from the DCS.
         self.config["pause"] = cluster["pause"].clone();
@@ -156,7 +185,16 @@ impl Patroni {
             .then_some((wanted.unwrap_or(1).max(1), is_strict.into()))
     }
 
-    pub fn lag_problem(&self, spec: &ClusterSpec) -> Option<String> {
+    /// Returns a problem if the cluster could lose commits that Patroni would keep.
+    pub fn durability_problem(&self, side: &CutoverSide, spec: &ClusterSpec) -> Option<String> {
+        let zones: BTreeSet<_> = side.status.members.iter().map(|m| m.zone.as_str()).collect();
+        let spans_zones = zones.len() > 1 && !zones.contains("") && spec.wants_cross_zone_commits();
+        if self.commits_across_sites && !spans_zones {
+            let text = "Patroni's synchronous_cross_site makes commits wait for another site, and \
+                        the cluster's would not; set zone in each hanode.toml and keep \
+                        cross_zone_commit on, or remove the key with `patronictl edit-config`";
+            return Some(text.to_owned());
+        }
         lag_problem(&self.config, spec)
     }
 
@@ -178,7 +216,7 @@ impl Patroni {
     }
 
     pub fn has_dynamic_rules(&self) -> bool {
-        self.config["postgresql"]["pg_hba"].as_array().is_some_and(|rules| !rules.is_empty())
+        dynamic_rule_keys(&self.config).next().is_some()
     }
 
     /// Returns the members, except those that were taken over. Patroni lists them until their TTL ends.
@@ -275,9 +313,9 @@ impl Patroni {
             side.status.members.iter().filter_map(|m| naming.slot_name(&m.name.parse().ok()?));
         let slots = slots.map(|name| json!({"name": name, "type": "physical"}));
         let mut patch = json!({"ignore_slots": prepended(slots, &self.config["ignore_slots"])});
-        if self.has_dynamic_rules() {
+        for key in dynamic_rule_keys(&self.config) {
             let rules = rules.iter().map(|rule| json!(rule));
-            patch["postgresql"]["pg_hba"] = prepended(rules, &self.config["postgresql"]["pg_hba"]);
+            patch["postgresql"][key] = prepended(rules, &self.config["postgresql"][key]);
         }
         self.patch(patch).await
     }
@@ -371,6 +409,13 @@ mod tests {
             let problem = lag_problem(&json!({"maximum_lag_on_failover": limit}), &spec);
             assert_eq!(problem.is_some(), is_refused, "{limit}");
         }
+    }
+
+    #[test]
+    fn rules_for_a_role_are_found() {
+        let config =
+            json!({"postgresql": {"pg_hba": [], "pg_hba_primary": ["local all all peer"]}});
+        assert_eq!(dynamic_rule_keys(&config).collect::<Vec<_>>(), ["pg_hba_primary"]);
     }
 
     #[test]

@@ -181,6 +181,12 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         true => with_answers(args, &nodes, &mut confirm::read_line)?,
         false => args.clone(),
     };
+    if args.source.as_ref().is_some_and(|it| it.commits_across_sites) && !args.setup.has_zones() {
+        return Err(Failure::refused(
+            "cannot translate synchronous_cross_site without weakening it: the nodes have no zones",
+            "give each node its site with --zone NODE=ZONE",
+        ));
+    }
     let copied = args.setup.check(&nodes)?;
     let files = nodes
         .iter()

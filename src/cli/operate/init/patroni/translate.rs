@@ -15,6 +15,7 @@ use quorate_types::MemberName;
 use serde_json::{Map, Value};
 use toml::Table;
 
+use crate::cutover::patroni::commits_across_sites;
 use crate::cutover::patroni_api::{ApiCredentials, is_nofailover, is_tag_set, max_lag_bytes, text};
 use crate::failure::Failure;
 
@@ -30,6 +31,8 @@ pub(crate) struct PatroniCluster {
     /// Options of `[[cluster]]`.
     pub options: Table,
     pub api_credentials: ApiCredentials,
+    /// Whether commits wait for another site, which needs zones in Quorate.
+    pub commits_across_sites: bool,
     /// Reasons by key.
     untranslated: BTreeMap<String, String>,
     notes: BTreeSet<String>,
@@ -84,6 +87,7 @@ pub(super) fn translate(
     }
     let mut result = PatroniCluster::default();
     result.name = result.rename(&scope);
+    result.commits_across_sites = commits_across_sites(cluster, config);
     for member in members {
         let own = files.iter().find(|file| text(&file["name"]) == text(&member["name"]));
         let file = own.or(files.first()).unwrap_or(&Value::Null);
@@ -198,6 +202,9 @@ impl PatroniCluster {
         if !listed["scheduled_restart"].is_null() {
             self.skip(format!("scheduled_restart of {old_name}"), "the adoption restarts it");
         }
+        if !listed["site"].is_null() {
+            self.skip(format!("site of {}", member.name), "its equivalent is --zone");
+        }
         self.translate_tags(&listed["tags"], &mut member);
         self.members.push(member);
         Ok(())
@@ -270,6 +277,12 @@ impl PatroniCluster {
                 "ttl" | "loop_wait" | "retry_timeout" => {
                     self.skip(key, "Quorate keeps its own lease timing");
                 }
+                "synchronous_cross_site" => {
+                    self.skip(
+                        key,
+                        "with zones, commits wait for another zone; see cross_zone_commit",
+                    );
+                }
                 "pause" => self.skip(key, "the new cluster is not paused"),
                 "maximum_lag_on_failover" if spec.synchronous != SynchronousMode::Async => {
                     self.skip(key, "a failover loses no commits with synchronous replication");
@@ -302,7 +315,7 @@ impl PatroniCluster {
     fn list_local(&mut self, file: &Value) {
         for (key, value) in entries(file) {
             match key {
-                "scope" | "name" | "tags" => {}
+                "scope" | "name" | "site" | "tags" => {}
                 "postgresql" => self.list_postgresql(value, true),
                 "restapi" => {
                     for (key, _) in entries(value).filter(|(key, _)| *key != "connect_address") {
@@ -331,6 +344,9 @@ impl PatroniCluster {
             match key {
                 "data_dir" | "bin_dir" | "listen" | "connect_address" => {}
                 "pg_hba" | "pg_ident" | "config_dir" | "custom_conf" => {}
+                "pg_hba_primary" | "pg_ident_primary" | "parameters_primary" => {
+                    self.skip(path, "it is imported later, and then applies to standbys too");
+                }
                 "use_pg_rewind" | "use_slots" if *value == true => {}
                 "use_pg_rewind" | "use_slots" => self.skip(path, "it is always on"),
                 "callbacks" | "pre_promote" => {
