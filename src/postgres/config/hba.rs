@@ -117,8 +117,8 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
             text.push_str(&format!("{kind} postgres \"{replication}\" {peer} scram-sha-256\n"));
         }
     }
-    // These roles can read all data or acknowledge commits, and the operator may trust all users.
-    text.push_str(&(internal_role_rejections(&rules.replication, &rules.rewind).join("\n") + "\n"));
+    // That role is a superuser, and one of the operator's rules may trust all users.
+    text.push_str(&(agent_rejections().join("\n") + "\n"));
     let defaults = DEFAULT_RULES.map(str::to_owned);
     let operator = if rules.operator.is_empty() { &defaults[..] } else { &rules.operator };
     if rules.admits == Admission::Superuser {
@@ -127,12 +127,12 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     if rules.admits != Admission::All {
         text.push_str(&(reject_rules().join("\n") + "\n"));
     }
-    let site_roles = site_roles(operator);
+    let roles = password_roles(rules);
     for (i, rule) in operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
             return Err(Error { what: format!("pg_hba.conf rule {}", i + 1), why });
         }
-        text.extend(for_site_roles(rule, &site_roles));
+        text.extend(require_password(rule, &roles));
         text.push_str(rule);
         text.push('\n');
     }
@@ -177,22 +177,28 @@ fn for_superuser(rule: &str, superuser: &str) -> Option<String> {
     Some(fields.join(" ") + "\n")
 }
 
-/// Returns the roles of other sites' agents that the rules name, quoted.
-fn site_roles(rules: &[String]) -> BTreeSet<String> {
-    let users = rules.iter().filter_map(|rule| hba::tokenize(rule.as_bytes()).into_iter().nth(2));
-    let names = users.flatten().filter_map(|user| String::from_utf8(user.text).ok());
+/// Returns the user field for the internal roles that have a password, including those of other
+/// sites' agents that the operator's rules name.
+fn password_roles(rules: &HbaConfig) -> String {
+    let users =
+        rules.operator.iter().filter_map(|rule| hba::tokenize(rule.as_bytes()).into_iter().nth(2));
     let is_plain = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    names
+    let names: BTreeSet<_> = users
+        .flatten()
+        .filter_map(|user| String::from_utf8(user.text).ok())
         .filter(|name| name.starts_with(hba::SITE_ROLE_PREFIX) && is_plain(name))
+        .chain([rules.replication.clone(), rules.rewind.clone()])
         .map(|name| format!("\"{name}\""))
-        .collect()
+        .collect();
+    Vec::from_iter(names).join(",")
 }
 
-/// Returns a rule that asks `site_roles` for their password wherever `rule` might admit them without
-/// one. They cannot be rejected up front, because their own rules are among the operator's.
-fn for_site_roles(rule: &str, site_roles: &BTreeSet<String>) -> Option<String> {
+/// Returns a rule that asks `roles` for their password wherever `rule` might admit them without one.
+/// They can read all data or acknowledge commits. They are not rejected, because other sites and the
+/// operator's tools log in with them under the operator's rules.
+fn require_password(rule: &str, roles: &str) -> Option<String> {
     let [.., method] = rule_parts(rule);
-    if site_roles.is_empty() || !["trust", "ident", "peer"].contains(&method.as_str()) {
+    if !["trust", "ident", "peer"].contains(&method.as_str()) {
         return None;
     }
     let is_wildcard =
@@ -204,7 +210,7 @@ fn for_site_roles(rule: &str, site_roles: &BTreeSet<String>) -> Option<String> {
     let options = fields.split_off(fields.iter().rposition(|field| *field == method)?);
     // The extra database marks the rule as generated.
     fields[1] = format!("{},{COLLATION_MISMATCH_DATABASE}", fields[1]);
-    fields[2] = site_roles.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+    roles.clone_into(&mut fields[2]);
     fields.push("scram-sha-256".to_owned());
     fields.extend(options.into_iter().filter(|option| option.starts_with("client")));
     Some(fields.join(" ") + "\n")
@@ -214,18 +220,11 @@ fn agent_rule() -> String {
     format!("local all \"{AGENT_ROLE}\" peer map={AGENT_IDENT_MAP}")
 }
 
-/// Returns the rules that keep all later ones from applying to the internal roles.
-fn internal_role_rejections(replication: &str, rewind: &str) -> [String; 2] {
-    let roles = format!("\"{AGENT_ROLE}\",\"{replication}\",\"{rewind}\"");
+fn agent_rejections() -> [String; 2] {
     [
-        format!("local all,replication {roles} reject"),
-        format!("host all,replication {roles} all reject"),
+        format!("local replication \"{AGENT_ROLE}\" reject"),
+        format!("host all,replication \"{AGENT_ROLE}\" all reject"),
     ]
-}
-
-/// Returns the rule that the files of earlier releases have instead of [`internal_role_rejections`].
-fn remote_agent_rule() -> String {
-    format!("host all,replication \"{AGENT_ROLE}\" all reject")
 }
 
 /// Returns the `pg_ident.conf` line for our OS user. PostgreSQL takes a quoted name literally
@@ -245,8 +244,7 @@ pub fn is_generated_map(line: &str) -> bool {
 /// operator's.
 pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule()
-        || line.trim() == remote_agent_rule()
-        || internal_role_rejections(replication, rewind).iter().any(|rule| rule == line.trim())
+        || agent_rejections().iter().any(|rule| rule == line.trim())
         || line.contains(&format!(",{COLLATION_MISMATCH_DATABASE} "))
         || superuser_peer_rules(superuser).iter().any(|rule| rule == line.trim())
     {
@@ -327,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn site_roles_need_a_password_where_all_users_need_none() {
+    fn internal_roles_need_a_password_where_all_users_need_none() {
         let operator = [
             "hostssl all all ::1 ffff:: ident map=m clientcert=verify-ca",
             "host all app all trust",
@@ -336,8 +334,8 @@ mod tests {
         ];
         let text = render(&rules(&operator)).unwrap();
         let added = format!(
-            "hostssl all,{COLLATION_MISMATCH_DATABASE} \"quorate_site_a\" ::1 ffff:: scram-sha-256 \
-             clientcert=verify-ca"
+            "hostssl all,{COLLATION_MISMATCH_DATABASE} \
+             \"quorate_site_a\",\"replicator\",\"rewinder\" ::1 ffff:: scram-sha-256 clientcert=verify-ca"
         );
         assert!(text.ends_with(&format!("{added}\n{}\n", operator.join("\n"))), "{text}");
         assert!(is_generated_rule(&added, "admin", "replicator", "rewinder"));
@@ -354,9 +352,8 @@ mod tests {
         assert_eq!(lines[4], "host replication \"replicator\" 10.0.0.1/32 scram-sha-256");
         assert_eq!(lines[7], "host postgres \"rewinder\" fd00::1/128 scram-sha-256");
         assert_eq!(lines[8], "host replication \"replicator\" db3.example scram-sha-256");
-        let roles = "\"quorate_agent\",\"replicator\",\"rewinder\"";
-        assert_eq!(lines[10], format!("local all,replication {roles} reject"));
-        assert_eq!(lines[11], format!("host all,replication {roles} all reject"));
+        assert_eq!(lines[10], "local replication \"quorate_agent\" reject");
+        assert_eq!(lines[11], "host all,replication \"quorate_agent\" all reject");
         assert_eq!(lines[12..], ["host all all 10.0.0.0/8 md5"]);
         let theirs =
             lines.iter().filter(|l| !is_generated_rule(l, "admin", "replicator", "rewinder"));
@@ -419,7 +416,8 @@ mod tests {
         #[test]
         fn rules_cannot_inject_lines(line in "(?s).*") {
             if let Ok(text) = render(&rules(&[&line])) {
-                prop_assert_eq!(text.lines().count(), 14);
+                let added = require_password(&line, "role").iter().count();
+                prop_assert_eq!(text.lines().count(), 14 + added);
             }
         }
     }

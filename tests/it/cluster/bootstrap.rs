@@ -101,8 +101,8 @@ async fn new_cluster_has_expected_settings_slots_and_permissions() {
             others,
             [
                 &"local all \"quorate_agent\" peer map=quorate",
-                &"local all,replication \"quorate_agent\",\"quorate_replication\",\"quorate_rewind\" reject",
-                &"host all,replication \"quorate_agent\",\"quorate_replication\",\"quorate_rewind\" all reject"
+                &"local replication \"quorate_agent\" reject",
+                &"host all,replication \"quorate_agent\" all reject"
             ]
         );
         assert_eq!(mode(&node.data_dir()), 0o700);

@@ -205,9 +205,8 @@ fn check_hba(input: &mut FuzzInput<'_>) {
     let peers = rules.peers.len().max(1) * if rules.slot_sync { 3 } else { 2 };
     let operator = if rules.operator.is_empty() { 2 } else { rules.operator.len() };
     let expected = 6 + peers + operator;
-    // A rule for the site roles can precede each of the operator's.
-    let optional = if text.contains("\"quorate_site_") { operator } else { 0 };
-    assert!((expected..=expected + optional).contains(&lines.len()), "{text:?}");
+    // A rule that requires a password can precede each of the operator's.
+    assert!((expected..=expected + operator).contains(&lines.len()), "{text:?}");
     for line in text.split('\n').filter(|line| !pg_parsers::hba_fields(line).is_empty()) {
         assert_eq!(pg_parsers::check_hba_line(line), Ok(()), "{line:?}");
     }

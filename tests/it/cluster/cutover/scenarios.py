@@ -84,7 +84,7 @@ def assert_needs_scram(host, follow):
 def assert_imported(host):
     assert sql(host, "SELECT current_setting('work_mem') || current_setting('shop.region')") == ["17MBeu"]
     rejected = sql(host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'")
-    assert rejected == ["{quorate_agent,quorate_replication,quorate_rewind}"] * 2 + ["{leaver}"]
+    assert rejected == ["{quorate_agent}"] * 2 + ["{leaver}"]
 
 
 def print_steps(host):
