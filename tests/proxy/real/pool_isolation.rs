@@ -191,6 +191,15 @@ async fn prepared_statement_keeps_its_parse_time_meaning() {
     assert_eq!(value_or_sqlstate(&tokyo, &format!("{function}; SELECT seconds()")).await, "-32400");
     assert_eq!(value_or_sqlstate(&utc, "SELECT seconds()").await, "18000");
 
+    // A new client does not get the time at which a function was planned for an earlier one.
+    let function = "CREATE FUNCTION planned() RETURNS timestamptz LANGUAGE plpgsql \
+        AS $$BEGIN RETURN 'now'::timestamptz; END$$";
+    pooled.administer(function).await;
+    for _ in 0..3 {
+        let client = connect_app(pooled.port).await;
+        assert_eq!(value_or_sqlstate(&client, "SELECT planned() = now()").await, "t");
+    }
+
     let (old, insert) = (connect_app(pooled.port).await, "INSERT INTO m VALUES ($1)");
     let (before, all) = (
         old.prepare(insert).await.expect("prepare the statement"),
