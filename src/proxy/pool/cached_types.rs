@@ -90,7 +90,8 @@ pub(super) struct CachedTypes {
     /// Whether they may include those of another client than the current one.
     pub(super) are_inherited: bool,
     pub(super) has_temp_schema: bool,
-    /// Whether the next client's temporary tables could go unnoticed by the plans of functions.
+    /// Whether the next client's temporary tables could go unnoticed by the plans of functions, or
+    /// these plans could give it the time at which they were made.
     pub(super) need_new_plans: bool,
 }
 
@@ -147,7 +148,7 @@ pub(super) fn record(
     let Some(scan) = server.catalog.latest() else { return };
     let (stored, names) = (&scan.settings, &client.session.trace.names);
     types.are_impossible = stored.count_keys(&Effect::CachesTypes) == 0;
-    types.need_new_plans = types.has_temp_schema && stored.has_code;
+    types.need_new_plans = types.has_temp_schema && stored.has_code || stored.has_relative_time;
     let has_hidden = stored.had_recently(&Effect::HidesType, &names.mentions);
     server.taint = server.taint.or(has_hidden.then_some(DiscardReason::SearchPath));
     let has_called = stored.had_recently(&Effect::CachesTypes, &names.mentions);

@@ -31,6 +31,9 @@ const SAFE_TYPES: &[&str] = &[
     "regrole",
     "regtype",
 ];
+/// Words that PostgreSQL replaces with a time when it parses a constant.
+const TIME_WORDS: &[&str] = &["now", "today", "tomorrow", "yesterday"];
+const RAISE_LEVELS: &[&str] = &["debug", "log", "info", "notice", "warning", "exception"];
 /// Number of assignments against the order of the text, as in a loop, that are followed.
 const PASSES: usize = 3;
 /// Maximum number of tokens in which the end of a call is looked for.
@@ -42,6 +45,32 @@ pub(super) fn keeps_state(body: &[u8]) -> bool {
     let hints = ["listen", "prepare", "temp", "hold", "deallocate"];
     contains(body, "advisory_lock")
         || hints.iter().any(|word| contains(body, word)) && has_stateful_command(body, true)
+}
+
+/// Checks for a string that may be a constant such as `'now'`, whose value a cached plan keeps.
+/// `library/relative_times.c` does the same for backends with the server library.
+pub(super) fn has_relative_time(body: &[u8]) -> bool {
+    TIME_WORDS.iter().any(|word| contains(body, word))
+        && lexers(body).any(|mut lexer| {
+            let mut is_message = false;
+            lexer.any(|token| {
+                let is_found =
+                    !is_message && code_in(&token).is_some_and(|text| has_time_word(&text));
+                is_message = token.is("raise") || is_message && token.is_any(RAISE_LEVELS);
+                is_found
+            })
+        })
+}
+
+/// The word may be part of a range, an array or a row, or have a time of day.
+fn has_time_word(string: &[u8]) -> bool {
+    let mut start = 0;
+    string.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_').any(|word| {
+        // `'now()'` is such a constant too. Within a longer string, that is a call.
+        let is_call = start > 0 && string.get(start + word.len()) == Some(&b'(');
+        start += word.len() + 1;
+        !is_call && TIME_WORDS.iter().any(|time| word.eq_ignore_ascii_case(time.as_bytes()))
+    })
 }
 
 /// Returns the names in the types and collations of a function's variables that have no schema.
@@ -256,6 +285,21 @@ mod tests {
             ("UPDATE t SET temp = 1, step = 'prepare'", false),
         ] {
             assert_eq!(keeps_state(format!("BEGIN {code}; END").as_bytes()), is_kept, "{code}");
+        }
+    }
+
+    #[test]
+    fn only_strings_can_be_relative_times() {
+        for (code, expected) in [
+            ("RETURN date 'Today'", true),
+            ("RETURN 'now()'::timestamptz", true),
+            ("RETURN $q$[yesterday 12:00,)$q$::tsrange", true),
+            ("RAISE NOTICE '%', 'now'::timestamptz", true),
+            ("RAISE NOTICE 'it is now %', now()", false),
+            ("today := 'known at now()'; /* 'tomorrow' */ RETURN today", false),
+        ] {
+            let body = format!("BEGIN {code}; END");
+            assert_eq!(has_relative_time(body.as_bytes()), expected, "{code}");
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::task::coop::consume_budget;
 
-use super::function_body::{executes_argument, keeps_state, unqualified_types};
+use super::function_body::{executes_argument, has_relative_time, keeps_state, unqualified_types};
 use super::mentions::{Key, Mentions, for_each_key};
 use super::setting_names::{SUPERUSER_ONLY, custom_name};
 use super::setting_use::{ALL, SettingUse, contains};
@@ -167,6 +167,8 @@ pub(crate) struct StoredSettings {
     pub(crate) names: BTreeSet<String>,
     /// Whether the database has any function with a body.
     pub(crate) has_code: bool,
+    /// Whether a function may have a constant such as `'now'`.
+    pub(crate) has_relative_time: bool,
     effects: BTreeMap<Effect, Keys>,
     may_reset: BTreeSet<String>,
     /// The functions that have [`Effect::CachesTypes`] through a declaration of their own, or had it
@@ -196,6 +198,7 @@ impl StoredSettings {
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
                     stored.add_if(has("setseed"), Effect::Seeds, key);
+                    stored.has_relative_time |= has_relative_time(&content);
                     for name in unqualified_types(&content) {
                         // The temporary schema also precedes the path of a SET clause.
                         stored.add_if(true, Effect::HidesType, Key::new(b't', &name));
