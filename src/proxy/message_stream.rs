@@ -130,6 +130,15 @@ impl MessageStream {
         let _ = timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
     }
 
+    /// Ends an idle session, and returns once the backend has closed its socket. By then it has
+    /// rolled back, released its locks and left `pg_stat_activity`. The caller sets the deadline.
+    pub(crate) async fn terminate(&mut self) {
+        let _ = self.send(&frames::message(frontend::TERMINATE, b"")).await;
+        let _ = self.stream.shutdown().await;
+        let mut discarded = vec![0; 1024];
+        while matches!(self.stream.read(&mut discarded).await, Ok(1..)) {}
+    }
+
     /// Waits until the peer closes the connection. Meant for a peer that is awaiting our response
     /// and so sends nothing.
     pub(crate) async fn wait_for_close(&mut self) {

@@ -13,9 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
 use super::cached_types::TypeOrigin;
 use super::group::PoolGroup;
-use super::server::{
-    CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
-};
+use super::server::{CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer};
 use crate::auth::credentials::Credentials;
 use crate::auth::login::{DATABASE_OID_MAJOR, LoginDefaults, LoginFailure};
 use crate::frontend::startup::StartupMessage;
@@ -49,7 +47,7 @@ pub(super) fn is_too_many_connections<T>(result: &Result<T, LoginFailure>) -> bo
 /// one.
 pub(super) async fn evict_free_connection(pools: &Pools, pool: &Pool) -> bool {
     let Some(mut server) = pools.evict(pool) else { return false };
-    let _ = timeout(CLOSE_TIMEOUT, terminate(&mut server.wire)).await;
+    let _ = timeout(CLOSE_TIMEOUT, server.wire.terminate()).await;
     true
 }
 

@@ -6,9 +6,8 @@ use std::task::Poll;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
-use quorate_pgwire::frames::{self, HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, frontend};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use quorate_pgwire::frames::{self, HEADER_BYTES};
+use quorate_pgwire::protocol::backend;
 use tokio::time::timeout;
 
 use super::catalog::PoolCatalog;
@@ -180,21 +179,12 @@ impl NewSession {
 
     /// Disconnects, and waits until the backend has exited.
     pub(super) async fn close(mut self) {
-        let _ = timeout(CLOSE_TIMEOUT, terminate(&mut self.login.server)).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.login.server.terminate()).await;
     }
 }
 
 pub(super) fn timed_out() -> LoginFailure {
     LoginFailure::TryNextServer("timed out waiting for the server's response".to_owned())
-}
-
-/// Ends an idle session, and returns once the backend has closed its socket. By then it has rolled
-/// back, released its locks and left `pg_stat_activity`. The caller sets the deadline.
-pub(super) async fn terminate(wire: &mut MessageStream) {
-    let _ = wire.send(&message(frontend::TERMINATE, b"")).await;
-    let _ = wire.stream.shutdown().await;
-    let mut discarded = vec![0; 1024];
-    while matches!(wire.stream.read(&mut discarded).await, Ok(1..)) {}
 }
 
 /// A server connection. It counts against its pool's limits until it is dropped.
@@ -292,7 +282,7 @@ impl PooledServer {
         // Without a runtime the proxy is exiting, and dropping the connection is enough.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                _ = timeout(CLOSE_TIMEOUT, terminate(&mut self.wire)).await;
+                _ = timeout(CLOSE_TIMEOUT, self.wire.terminate()).await;
                 drop(self)
             });
         }

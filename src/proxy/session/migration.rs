@@ -385,8 +385,7 @@ async fn log_in_again(
         }
         startup = startup.with_parameters(&parameters);
         // The backend counts against `CONNECTION LIMIT` until it has exited.
-        let _ = backend.server.send(&message(frontend::TERMINATE, b"")).await;
-        while backend.server.read_message().await.is_ok() {}
+        backend.server.terminate().await;
     }
 }
 
