@@ -100,13 +100,7 @@ impl Eq for StartupMessage {}
 
 impl StartupMessage {
     fn parameter_bytes(&self, wanted: &str) -> &[u8] {
-        let mut texts = self.raw.get(HEADER_BYTES..).unwrap_or_default().split(|b| *b == 0);
-        while let (Some(name), Some(value)) = (texts.next(), texts.next()) {
-            if name == wanted.as_bytes() {
-                return value;
-            }
-        }
-        &[]
+        self.parameters().find(|(name, _)| *name == wanted.as_bytes()).unwrap_or_default().1
     }
 
     /// Returns the name and the value of each parameter.
