@@ -1,7 +1,7 @@
 //! Identifies the role and the database of a server connection. The proxy logs in by name, and
 //! either name can pass to another object.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
@@ -39,9 +39,13 @@ pub(crate) struct LoginIdentity {
     pub(crate) defaults: Arc<LoginDefaults>,
 }
 
-/// Returns the query for an attempt. The attempts cycle through the privileges that may be missing.
-fn identity_query(attempt: usize) -> String {
-    let (database, reads_stored) = (DATABASE_OID[attempt % 2], attempt % 4 < 2);
+/// One query for each combination of the privileges that may be missing.
+static IDENTITY_QUERIES: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let queries = |reads_stored| DATABASE_OID.map(|oid| identity_query(oid, reads_stored));
+    [queries(true), queries(false)].concat()
+});
+
+fn identity_query(database: &str, reads_stored: bool) -> String {
     let defaults = LoginDefaults::columns(reads_stored.then_some((ROLE_OID, database)));
     let condition = if reads_stored { "" } else { IF_REVOKED };
     format!(
@@ -55,8 +59,8 @@ impl LoginIdentity {
     pub(super) async fn query(server: &mut MessageStream) -> Result<Option<Self>, LoginFailure> {
         let ask = async {
             // The client's statement_timeout applies until the first statement has run.
-            for attempt in 0..8 {
-                match simple_query(server, &identity_query(attempt)).await {
+            for query in IDENTITY_QUERIES.iter().chain(IDENTITY_QUERIES.iter()) {
+                match simple_query(server, query).await {
                     Err(QueryError::Rejected(_)) => {}
                     Ok(rows) if rows.is_empty() => {}
                     rows => return rows,
