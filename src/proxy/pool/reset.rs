@@ -21,8 +21,6 @@ pub(super) enum PreviousClient {
     /// values are therefore still current.
     SameClient,
     OtherClient,
-    /// The client stays on the backend and keeps its state. Only the cached plans are discarded.
-    StillAttached,
 }
 
 /// Buffer size for a reset and a short request after it.
@@ -73,13 +71,11 @@ pub(super) fn handoff(
     let is_other = previous == PreviousClient::OtherClient;
     // Cached PL/pgSQL plans contain constants that were parsed under the previous client's settings.
     backend.has_inherited_plans |= is_other;
-    let parameters = &backend.parameters;
-    let discards_plans = previous == PreviousClient::StillAttached
-        || backend.has_inherited_plans
-            && (std::mem::take(&mut backend.has_mixed_plans)
-                || is_other && backend.types.need_new_plans
-                || session.parses_differently()
-                || parameters.affecting_constants(Some(&session.parameters)).next().is_some());
+    let discards_plans = backend.has_inherited_plans
+        && (std::mem::take(&mut backend.has_mixed_plans)
+            || is_other && backend.types.need_new_plans
+            || session.parses_differently()
+            || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some());
     backend.has_inherited_plans &= !discards_plans;
     // A role is set again, because its name may have passed to another role.
     let keeps_settings = backend.library.is_uneventful()
@@ -103,6 +99,18 @@ pub(super) fn handoff(
         batch.execute(&mut backend.internal, InternalStatement::DiscardTraces, DISCARD_TRACES, &[]);
     }
     Handoff { batch, restores_settings: !keeps_settings }
+}
+
+/// The messages that discard the cached plans of a backend that stays with its client.
+pub(super) fn discard_plans(session: &SessionState, backend: &mut BackendState) -> InternalBatch {
+    let mut batch = InternalBatch::default();
+    // As at a handoff, the client's statements are prepared again under their original settings.
+    backend.library.shared.clear();
+    close_statements(&mut batch, session, backend, false);
+    batch.begin(&mut backend.internal);
+    batch.execute(&mut backend.internal, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
+    batch.commit(&mut backend.internal);
+    batch
 }
 
 /// Closes the prepared statements that the client cannot use.
@@ -141,16 +149,13 @@ fn restore_state(
     let mut settings = encoding.into_iter().chain(others).chain(&session.custom_settings);
     let prepared = &mut backend.internal;
     batch.begin(prepared);
-    if matches!(previous, PreviousClient::SameClient | PreviousClient::OtherClient) {
+    if previous != PreviousClient::Unused {
         batch.execute(prepared, InternalStatement::ResetAll, "RESET ALL", &[]);
-    } else if previous == PreviousClient::Unused && session.has_login_settings {
+    } else if session.has_login_settings {
         batch.execute(prepared, InternalStatement::Once, RESET_LOGIN_SETTINGS, &[]);
     }
     if discards_plans {
         batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
-    }
-    if previous == PreviousClient::StillAttached {
-        return batch.commit(prepared);
     }
     if previous == PreviousClient::OtherClient && session.sets_temp_buffers {
         batch.execute(prepared, InternalStatement::Once, TEMP_BUFFERS_PROBE, &[]);

@@ -22,7 +22,7 @@ use crate::pool::inspect::Inspection;
 use crate::pool::internal::{self, BatchResults, Error, InternalBatch, InternalStatement};
 use crate::pool::library::{self, flag};
 use crate::pool::placeholders;
-use crate::pool::reset::{self, PreviousClient};
+use crate::pool::reset;
 use crate::pool::routing::{self, Route};
 use crate::pool::server::timed_out;
 use crate::pool::session_state::{Mobility, SessionState};
@@ -497,21 +497,23 @@ impl Attachment<'_> {
         }
     }
 
-    /// Discards the cached plans between two transactions, without releasing the connection.
+    /// Discards the cached plans between two transactions, without a handoff.
     ///
     /// A cancel request or the client's `statement_timeout` can interrupt that. If the retry fails
     /// too, the next attempt follows the client's next transaction.
     async fn discard_plans(&mut self) -> Result<(), AttachmentEnd> {
         for _ in 0..2 {
             let (session, backend) = (&self.client.session, &mut self.server.backend);
-            let batch = reset::handoff(session, backend, PreviousClient::StillAttached, true).batch;
+            let batch = reset::discard_plans(session, backend);
             backend.activity = session.trace.last_statement.messages();
             self.exchange.forget_unnamed();
             let result = self.run_internal(batch).await;
             self.server.backend.activity.clear();
-            self.server.backend.has_inherited_plans = result.is_err();
             match result {
-                Ok(()) => break,
+                Ok(()) => {
+                    self.server.backend.has_inherited_plans = false;
+                    break;
+                }
                 Err(Error::Statement(_)) => {}
                 Err(error) => return Err(self.on_internal_error(error).await),
             }
