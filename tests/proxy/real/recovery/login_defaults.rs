@@ -84,22 +84,33 @@ async fn migrated_sessions_keep_the_defaults_of_their_logins() {
     }
 }
 
-/// No startup option makes a setting undefined again, and that is no reason to terminate sessions.
+/// No startup option makes a setting undefined again, so it becomes empty, as after `RESET`. That
+/// must not happen to the setting of an extension.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_survives_a_new_custom_setting() {
     let failover = Failover::start(false, "").await;
     let mut clients = Vec::new();
     for port in &failover.ports[..2] {
-        clients.push((connect_with(*port, "").await, "other"));
+        clients.push((connect_with(*port, "").await, ""));
         clients.push((connect_with(*port, "-c app.tenant=own").await, "own"));
     }
-    run(&failover.admin, "ALTER ROLE app SET app.tenant = 'other'").await;
+    let change = "ALTER ROLE app SET app.tenant = 'other'; \
+        ALTER ROLE app SET session_preload_libraries = postgres_fdw; \
+        ALTER ROLE app SET postgres_fdw.application_name = 'new'";
+    run(&failover.admin, change).await;
     until_replayed(&failover.old, &failover.new).await;
     failover.promote().await;
     failover.activate();
     until("the dedicated sessions migrate", async || failover.counters().moved >= 2).await;
+    // PostgreSQL 15 was the first to define it.
+    let defined = "SELECT setting FROM pg_settings WHERE name = 'postgres_fdw.application_name'";
+    let direct = connect_with(([127, 0, 0, 1], failover.new.port).into(), "").await;
+    let default = value_or_sqlstate(&direct, defined).await;
     for (client, expected) in clients {
-        assert_eq!(value_or_sqlstate(&client, "SHOW app.tenant").await, expected);
+        for sql in ["SHOW app.tenant", "RESET ALL; SHOW app.tenant"] {
+            assert_eq!(value_or_sqlstate(&client, sql).await, expected, "{sql}");
+        }
+        assert_eq!(value_or_sqlstate(&client, defined).await, default);
     }
 }
 
