@@ -243,9 +243,9 @@ impl PoolConnector {
 
     /// Returns a new connection, unless the defaults that it has `found` would change the client's
     /// results. The client then gets a class whose startup message has the old values.
-    fn keep_defaults(
+    async fn keep_defaults(
         &mut self,
-        server: Box<PooledServer>,
+        mut server: Box<PooledServer>,
         found: &LoginDefaults,
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         // A standby may only lag. The caller refuses its connection.
@@ -255,7 +255,7 @@ impl PoolConnector {
         {
             return Ok(Some(server));
         }
-        let parameters = self.defaults.to_restore(found, &self.start);
+        let parameters = self.defaults.to_restore(found, &mut server.wire, &self.start).await;
         if parameters.as_ref().is_ok_and(Vec::is_empty) {
             return Ok(Some(server));
         }
@@ -319,7 +319,10 @@ impl PoolConnector {
             }
             let is_full = is_too_many_connections(&opened);
             let opened = opened.map(|new| (new.defaults(), PooledServer::new(new, target, slot)));
-            let opened = opened.and_then(|(found, server)| self.keep_defaults(server, &found));
+            let opened = match opened {
+                Ok((found, server)) => Box::pin(self.keep_defaults(server, &found)).await,
+                Err(failure) => Err(failure),
+            };
             let Some(opened) = opened.transpose() else { continue };
             let failure = match opened {
                 // An old `pg_upgrade` gives the database another OID. The login has checked the role's.

@@ -8,8 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_pgwire::error_response::ErrorResponse;
 
+use super::LoginFailure;
+use super::identity::library_settings;
 use crate::auth::local_catalog::unhex;
 use crate::frontend::startup::StartupMessage;
+use crate::message_stream::MessageStream;
 
 /// The built-in settings that decide what a statement returns or stores. For the others, a session
 /// accepts new defaults. `default_transaction_read_only` in a startup message would override the
@@ -43,6 +46,9 @@ const KEPT: [&str; 24] = [
 /// The prefixes of the only settings with a dot that are not kept.
 const IGNORED_PREFIXES: [&str; 5] =
     ["auto_explain.", "pg_stat_statements.", "pgaudit.", "quorate.", "quorate_pool."];
+/// The prefixes of common libraries that define their settings only at their first use, and would
+/// then warn about an empty value.
+const LATE_PREFIXES: [&str; 5] = ["hnsw.", "ivfflat.", "pg_trgm.", "plpgsql.", "postgis."];
 
 /// Setting values by their names in lower case, both in the server's encoding.
 type Values<'a> = BTreeMap<Vec<u8>, &'a [u8]>;
@@ -92,11 +98,42 @@ impl LoginDefaults {
         Self { effective: decode(effective), stored: stored.map(decode) }
     }
 
-    /// Returns the settings to add to `start`, because a backend that has got the defaults `found`
-    /// with it differs from this one.
-    pub(crate) fn to_restore(
+    /// Returns the settings to add to `start`, because the new connection `server`, which has got
+    /// the defaults `found` with it, differs from this one.
+    pub(crate) async fn to_restore(
         &self,
         found: &Self,
+        server: &mut MessageStream,
+        start: &StartupMessage,
+    ) -> Result<Vec<u8>, LoginFailure> {
+        let mut added = self.added_custom(found, start);
+        if !added.is_empty() {
+            // An extension would reject an empty value, or stop protecting something.
+            let defined = library_settings(server).await?;
+            added.retain(|name| !defined.contains(name));
+        }
+        Ok(self.parameters(found, &added, start)?)
+    }
+
+    /// Returns the custom settings that get a value from `found`, and had no default here.
+    fn added_custom(&self, found: &Self, start: &StartupMessage) -> Vec<Vec<u8>> {
+        let (Some(old), Some(new)) = (&self.stored, &found.stored) else { return Vec::new() };
+        let (old, mut new) = (values(old), values(new));
+        new.retain(|name, value| {
+            is_custom(name)
+                && !value.is_empty()
+                && !old.contains_key(name)
+                && !has_prefix(name, &LATE_PREFIXES)
+                && start.has_setting(name) != Some(true)
+        });
+        new.into_keys().collect()
+    }
+
+    /// Encodes the old values of the defaults that differ in `found`, and empty ones for `added`.
+    fn parameters(
+        &self,
+        found: &Self,
+        added: &[Vec<u8>],
         start: &StartupMessage,
     ) -> Result<Vec<u8>, ErrorResponse> {
         let mut parameters = Vec::new();
@@ -106,7 +143,7 @@ impl LoginDefaults {
         let is_readable = self.stored.is_some() && found.stored.is_some();
         let [old, new] = [self, found].map(|it| values(it.stored.as_deref().unwrap_or_default()));
         let [before, after] = [self, found].map(|it| values(&it.effective));
-        let names: BTreeSet<_> = before.keys().chain(old.keys()).collect();
+        let names: BTreeSet<_> = before.keys().chain(old.keys()).chain(added).collect();
         for name in names {
             // A session follows a change of the configuration files, also on a direct connection.
             if is_readable && old.get(name) == new.get(name) {
@@ -117,10 +154,11 @@ impl LoginDefaults {
             {
                 continue;
             }
-            let value = match (before.get(name), old.get(name)) {
-                (Some(value), _) if after.get(name) != Some(value) => *value,
-                (None, Some(value)) if is_custom(name) => *value,
-                // This includes a new custom setting, which no startup option can undefine.
+            let value: &[u8] = match (before.get(name), old.get(name)) {
+                (Some(value), _) if after.get(name) != Some(value) => value,
+                (None, Some(value)) if is_custom(name) => value,
+                // No startup option can undefine a setting. `RESET` would leave it empty too.
+                _ if added.contains(name) => &[],
                 _ => continue,
             };
             match start.has_setting(name) {
@@ -153,7 +191,11 @@ fn durability(value: Option<&[u8]>) -> Option<usize> {
 }
 
 fn is_custom(name: &[u8]) -> bool {
-    name.contains(&b'.') && !IGNORED_PREFIXES.iter().any(|it| name.starts_with(it.as_bytes()))
+    name.contains(&b'.') && !has_prefix(name, &IGNORED_PREFIXES)
+}
+
+fn has_prefix(name: &[u8], prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
 fn cannot_keep(name: &[u8]) -> ErrorResponse {
@@ -179,13 +221,17 @@ mod tests {
             stored: Some(stored.into()),
         };
         let login = defaults("timezone=UTC", "app.k=0\0app.k=1");
-        let restore = |effective, stored| login.to_restore(&defaults(effective, stored), &start);
-        let harmless = "app.k=1\0work_mem=1MB\0app.new=1\0app.own=2\0pgaudit.log=all";
-        assert!(restore("timezone=CET", harmless).unwrap().is_empty());
-        let added = restore("timezone=CET", "TimeZone=CET").unwrap();
-        assert_eq!(added, b"app.k\x001\0timezone\0UTC\0");
-        let found = defaults("timezone=CET", "TimeZone=CET");
-        assert!(login.to_restore(&found, &start.with_parameters(&added)).unwrap().is_empty());
+        let restore = |effective: &str, stored: &str, start: &StartupMessage| {
+            let found = defaults(effective, stored);
+            login.parameters(&found, &login.added_custom(&found, start), start).unwrap()
+        };
+        let harmless =
+            "app.k=1\0work_mem=1MB\0app.new=\0app.own=2\0pgaudit.log=all\0hnsw.ef_search=9";
+        assert!(restore("timezone=CET", harmless, &start).is_empty());
+        let changed = "TimeZone=CET\0app.new=1";
+        let added = restore("timezone=CET", changed, &start);
+        assert_eq!(added, b"app.k\x001\0app.new\0\0timezone\0UTC\0");
+        assert!(restore("timezone=CET", changed, &start.with_parameters(&added)).is_empty());
     }
 
     #[test]
@@ -194,7 +240,7 @@ mod tests {
         let Ok(StartupPacket::Startup(start)) = parse(&packet) else { panic!() };
         let [off, on] = ["synchronous_commit=off", "synchronous_commit=on"]
             .map(|entry| LoginDefaults { effective: entry.into(), stored: Some(entry.into()) });
-        assert!(off.to_restore(&on, &start).unwrap().is_empty());
-        assert_eq!(on.to_restore(&off, &start).unwrap(), b"synchronous_commit\0on\0");
+        assert!(off.parameters(&on, &[], &start).unwrap().is_empty());
+        assert_eq!(on.parameters(&off, &[], &start).unwrap(), b"synchronous_commit\0on\0");
     }
 }

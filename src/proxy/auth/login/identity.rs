@@ -14,7 +14,7 @@ use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
 
 /// Works under any settings that the client may have chosen.
-const IDENTITY_QUERY: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+const QUERY_PREFIX: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
     SELECT /* hanode proxy */";
 const ROLE_OID: &str =
     "pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid";
@@ -49,7 +49,7 @@ fn identity_query(database: &str, reads_stored: bool) -> String {
     let defaults = LoginDefaults::columns(reads_stored.then_some((ROLE_OID, database)));
     let condition = if reads_stored { "" } else { IF_REVOKED };
     format!(
-        "{IDENTITY_QUERY} {ROLE_OID}, pg_catalog.current_setting('server_version_num'), {database}, \
+        "{QUERY_PREFIX} {ROLE_OID}, pg_catalog.current_setting('server_version_num'), {database}, \
          {defaults} {condition}"
     )
 }
@@ -100,6 +100,23 @@ impl LoginIdentity {
         Err(ErrorResponse { hint: "Reconnect.".to_owned(), ..ErrorResponse::primary_changed(text) }
             .into())
     }
+}
+
+/// Returns the names of the settings that a new connection's libraries have defined, in lower case.
+pub(super) async fn library_settings(
+    server: &mut MessageStream,
+) -> Result<Vec<Vec<u8>>, LoginFailure> {
+    let query = format!(
+        "{QUERY_PREFIX} name FROM pg_catalog.pg_show_all_settings() \
+         WHERE name OPERATOR(pg_catalog.~~) '%.%'"
+    );
+    let failed = |reason: &str| {
+        LoginFailure::TryNextServer(format!("could not list the settings of extensions: {reason}"))
+    };
+    let rows = timeout(QUERY_TIMEOUT, simple_query(server, &query)).await;
+    let rows =
+        rows.map_err(|_| failed("timed out"))?.map_err(|error| failed(&error.to_string()))?;
+    Ok(rows.iter().flatten().flatten().map(|name| name.to_ascii_lowercase()).collect())
 }
 
 pub(crate) fn unidentified(reason: &str) -> LoginFailure {
