@@ -320,16 +320,28 @@ const RELATIVE_TIMES: &str = "
 CREATE FUNCTION compiled() RETURNS timestamptz LANGUAGE plpgsql AS $$ BEGIN RETURN 'now'::timestamptz; END $$;
 CREATE FUNCTION planned() RETURNS timestamptz LANGUAGE sql AS $$ SELECT 'Now()'::timestamptz FROM shadowed $$;
 CREATE FUNCTION inlined() RETURNS timestamptz LANGUAGE sql AS $$ SELECT lower('[now,)'::tstzrange) $$;
-CREATE FUNCTION inlining() RETURNS timestamptz LANGUAGE plpgsql AS 'BEGIN RETURN inlined(); END'";
+CREATE FUNCTION inlining() RETURNS timestamptz LANGUAGE plpgsql AS 'BEGIN RETURN inlined(); END';
+CREATE FUNCTION times() RETURNS SETOF timestamptz STABLE LANGUAGE sql AS $$ SELECT 'now'::timestamptz FROM shadowed $$;
+CREATE FUNCTION from_set() RETURNS timestamptz LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT max(t) FROM times() t); END';
+CREATE PROCEDURE echo(INOUT t timestamptz, list timestamptz[]) LANGUAGE plpgsql AS 'BEGIN t := list[1]; END';
+CREATE FUNCTION called() RETURNS timestamptz LANGUAGE plpgsql
+    AS $$ DECLARE t timestamptz; BEGIN CALL echo(t, '{now}'); RETURN t; END $$";
 
 #[test]
 fn a_function_keeps_no_relative_time_of_another_client() {
     let [compiled, planned, inlining] =
         ["SELECT compiled() = now()", "SELECT planned() = now()", "SELECT inlining() = now()"];
+    let [from_set, called] = ["SELECT from_set() = now()", "SELECT called() = now()"];
     assert_no_earlier_plans(
         RELATIVE_TIMES,
         None,
-        &[(compiled, &[compiled]), (planned, &[planned]), (inlining, &[inlining])],
+        &[
+            (compiled, &[compiled]),
+            (planned, &[planned]),
+            (inlining, &[inlining]),
+            (from_set, &[from_set]),
+            (called, &[called]),
+        ],
     );
 }
 

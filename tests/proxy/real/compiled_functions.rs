@@ -248,9 +248,14 @@ async fn a_function_that_changes_its_path_passes_on_no_row_type() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_time_word_outside_a_constant_keeps_the_plans() {
-    let body = "DECLARE today text := 'known at now()'; BEGIN /* 'tomorrow' */ \
-        RAISE DEBUG 'it is now %', now(); RETURN public.clock(); END";
-    let setup = format!("{}; {}", planned_at(), create_function("wordy() RETURNS text", body));
+    let body = "DECLARE today text := 'known at now()'; j jsonb := '{}'; BEGIN /* 'tomorrow' */ \
+        RAISE DEBUG 'it is now %', now(); \
+        PERFORM j->>'today', today = 'now', date '2000-01-01', public.is_due(today); \
+        RETURN public.clock(); END";
+    let is_due = "CREATE FUNCTION public.is_due(text) RETURNS bool LANGUAGE sql \
+        AS $$ SELECT $1 = 'now' FROM generate_series(1, 1) $$";
+    let wordy = create_function("wordy() RETURNS text", body);
+    let setup = format!("{}; {is_due}; {wordy}", planned_at());
     let Some(pooled) = start_with(&setup).await else { return };
     let (client, call) = (connect_app(pooled.port).await, "SELECT public.wordy()");
     let first = value_or_sqlstate(&client, call).await;
