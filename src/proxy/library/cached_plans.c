@@ -1,7 +1,8 @@
 /*
  * Invalidates the cached plans of functions in the cases that
  * compiled_functions.c does not cover: a setting that changes during a call,
- * and SQL functions, whose plans outlast a query since PostgreSQL 18.
+ * a constant such as 'now', and SQL functions, whose plans outlast a query
+ * since PostgreSQL 18.
  *
  * ResetPlanCache() would not do: a client's prepared statements must keep their
  * constants. The plans of functions are those that have a parser hook.
@@ -26,6 +27,8 @@ enum
 {
 	PLPGSQL = 1,
 	SQL = 2,
+	/* The plans in "marks", in any language. */
+	MARKED = 4,
 };
 
 /* The plan cache's list. */
@@ -37,6 +40,10 @@ static bool may_change_settings;
 static int	own_plans;
 /* The languages whose plans must not outlast the transaction. */
 static int	expiring_plans;
+/* A set of plans, by the argument of their parser hook. A collision costs only a new plan. */
+static bool marks[4093];
+
+#define MARK(parser_argument) marks[(uintptr_t) (parser_argument) % lengthof(marks)]
 
 /* The plan cache never invalidates other statements, and could not handle that. */
 static bool
@@ -60,7 +67,7 @@ invalidate_plans(int languages)
 		CachedPlanSource *plan = dlist_container(CachedPlanSource, node, at.cur);
 		int			language = plan->parserSetup == (ParserSetupHook) sql_fn_parser_setup ? SQL : PLPGSQL;
 
-		if (plan->parserSetup == NULL || !(languages & language))
+		if (plan->parserSetup == NULL || !(languages & (language | (MARK(plan->parserSetupArg) ? MARKED : 0))))
 			continue;
 #if PG_VERSION_NUM >= 180000
 
@@ -121,6 +128,14 @@ expire_plans(void)
 	expiring_plans |= languages_in_use();
 }
 
+/* Keeps the constants of one statement from the next transaction. Its plan may not exist yet. */
+void
+expire_plan(void *parser_argument)
+{
+	MARK(parser_argument) = true;
+	expiring_plans |= MARKED;
+}
+
 /* Leaves out the proxy's statements, and SET clauses, which are undone before their caller continues. */
 void
 note_setting_command(void)
@@ -146,6 +161,8 @@ on_transaction_end(XactEvent event, void *argument)
 		return;
 	if (expiring_plans)
 		invalidate_plans(expiring_plans);
+	if (expiring_plans & MARKED)
+		memset(marks, 0, sizeof(marks));
 	own_plans = expiring_plans = 0;
 }
 

@@ -52,8 +52,6 @@ typedef struct
 	/* The version of the row in pg_proc, and the names that it declares. */
 	uint64		version;
 	List	   *names;
-	/* Whether it may have a constant such as 'now'. */
-	bool		has_relative_time;
 
 	/* The result of hash_declared_objects(), and the state for which it holds. */
 	uint64		objects;
@@ -140,11 +138,8 @@ read_declarations(Function *function)
 	version += standard_conforming_strings;
 	if (version != function->version)
 	{
-		const char *source = read_source(row);
-		bool		is_relative = has_relative_time(source);
-		List	   *names = list_declared_names(source);
+		List	   *names = list_declared_names(read_source(row));
 
-		function->has_relative_time = is_relative;
 		list_free_deep(function->names);
 		function->names = names;
 		function->version = version;
@@ -224,8 +219,6 @@ check_inputs(Function *function)
 		look_up_objects(function);
 	inputs = hash_combine64(hash_combine64(inputs, function->version), function->objects);
 	inputs = hash_combine64(inputs, hash_parser_settings());
-	if (function->has_relative_time)
-		inputs = hash_combine64(inputs, transaction);
 	if (function->called_in != transaction)
 	{
 		function->called_in = transaction;

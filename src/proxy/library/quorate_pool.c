@@ -48,6 +48,7 @@
 #include "executor/executor.h"
 #include "libpq/libpq.h"
 #include "miscadmin.h"
+#include "parser/analyze.h"
 #include "storage/proc.h"
 #include "tcop/pquery.h"
 #include "tcop/utility.h"
@@ -124,8 +125,8 @@ typedef struct
 	/* Whether its calls must pass through begin_call() and end_call(). */
 	bool		may_compile;
 	bool		is_sql;
-	/* Whether it is an SQL function that may have a constant such as 'now'. */
-	bool		has_relative_time;
+	/* Whether it is an SQL function that may put a constant such as 'now' into its caller's plan unseen. */
+	bool		may_inline_time;
 } FunctionTraits;
 
 static uint64 events;
@@ -147,6 +148,7 @@ static bool needs_primary;
 static PQcommMethods comm_methods;
 static const PQcommMethods *next_comm_methods;
 static ProcessUtility_hook_type next_utility;
+static post_parse_analyze_hook_type next_analysis;
 static ExecutorStart_hook_type next_executor_start;
 static ExecutorFinish_hook_type next_executor_finish;
 static object_access_hook_type next_object_access;
@@ -278,10 +280,8 @@ examine_function(FunctionTraits *traits, HeapTuple row)
 	if (has_lasting_set_clause(row))
 		traits->flags |= TOUCHED_SETTINGS;
 	traits->is_sql = function->prolang == SQLlanguageId;
-	traits->has_relative_time = traits->is_sql && has_relative_time(read_source(row));
-	/* With this flag, the proxy passes on no prepared statement, whose plan may have inlined the constant. */
-	if (traits->has_relative_time)
-		traits->flags |= TOUCHED_SETTINGS;
+	traits->may_inline_time = traits->is_sql && !function->proretset && !function->prosecdef &&
+		heap_attisnull(row, Anum_pg_proc_proconfig, NULL) && may_inline_relative_time(read_source(row));
 	if (function->prolang == ClanguageId)
 		traits->may_compile = strcmp(NameStr(function->proname), "plpgsql_validator") == 0;
 	else
@@ -326,6 +326,15 @@ get_traits(Oid id)
 	return *cached;
 }
 
+/* Any plan may have inlined this constant of an SQL function. */
+static void
+note_relative_time(void)
+{
+	expire_plans();
+	/* With this flag, the proxy passes on no prepared statement. */
+	raise_flags(TOUCHED_SETTINGS);
+}
+
 /* Records that a function may run in this transaction. */
 static FunctionTraits
 note_function(Oid id)
@@ -337,8 +346,8 @@ note_function(Oid id)
 		count_event();
 	if (traits.is_sql)
 		check_sql_plans();
-	if (traits.has_relative_time)
-		expire_plans();
+	if (traits.may_inline_time)
+		note_relative_time();
 	return traits;
 }
 
@@ -646,6 +655,29 @@ on_utility(PlannedStmt *plan, const char *sql, SINCE_14(bool is_read_only)
 		(plan, sql, SINCE_14(is_read_only) context, parameters, environment, receiver, completion);
 }
 
+/* Only the statements of functions have hooks for column names, and only PL/pgSQL has both. */
+static void
+#if PG_VERSION_NUM >= 140000
+on_analysis(ParseState *state, Query *query, JumbleState *jumble)
+#else
+on_analysis(ParseState *state, Query *query)
+#endif
+{
+	if (state->p_post_columnref_hook && has_relative_time(query, state->p_sourcetext))
+	{
+		if (state->p_pre_columnref_hook)
+			expire_plan(state->p_ref_hook_state);
+		else
+			note_relative_time();
+	}
+	if (next_analysis)
+#if PG_VERSION_NUM >= 140000
+		next_analysis(state, query, jumble);
+#else
+		next_analysis(state, query);
+#endif
+}
+
 /* A trigger's SET clauses can fail halfway, before any hook has seen them. */
 static void
 on_transaction(XactEvent event, void *argument)
@@ -831,6 +863,8 @@ _PG_init(void)
 	/* Nothing fails from here on, so a backend that reports has all hooks. */
 	next_utility = ProcessUtility_hook;
 	ProcessUtility_hook = on_utility;
+	next_analysis = post_parse_analyze_hook;
+	post_parse_analyze_hook = on_analysis;
 	next_executor_start = ExecutorStart_hook;
 	ExecutorStart_hook = on_executor_start;
 	next_executor_finish = ExecutorFinish_hook;

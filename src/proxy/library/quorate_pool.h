@@ -1,6 +1,7 @@
 /* What the library's files share. The server's symbols and those of all libraries are in one namespace. */
 #include "access/htup.h"
 #include "fmgr.h"
+#include "nodes/parsenodes.h"
 #include "parser/scanner.h"
 #include "utils/guc_tables.h"
 
@@ -33,7 +34,8 @@ extern List *list_declared_names(const char *source);
 extern uint64 hash_declared_objects(List *names);
 
 /* relative_times.c */
-extern bool has_relative_time(const char *source);
+extern bool has_relative_time(Query *query, const char *source);
+extern bool may_inline_relative_time(const char *source);
 
 /* compiled_functions.c */
 extern void init_compiled_functions(void);
@@ -48,5 +50,6 @@ extern void init_cached_plans(void);
 extern void note_setting_command(void);
 extern void check_sql_plans(void);
 extern void expire_plans(void);
+extern void expire_plan(void *parser_argument);
 
 #pragma GCC visibility pop
