@@ -275,17 +275,20 @@ fn assert_no_earlier_plans(schema: &str, ddl: Option<&str>, cases: &[(&str, &[&s
 fn constants_follow_a_setting_that_their_function_changes() {
     let schema = "CREATE FUNCTION setup() RETURNS void LANGUAGE plpgsql AS 'BEGIN END'; \
         CREATE FUNCTION constants() RETURNS text LANGUAGE plpgsql AS $$ BEGIN PERFORM setup(); \
-        RETURN concat(extract(epoch FROM timestamptz '01/02/1970')::int, 1 = NULL); END $$";
-    for change in [
-        "SET LOCAL timezone = 13",
-        "SET LOCAL transform_null_equals = on",
-        "PERFORM set_config('datestyle', 'dmy', true)",
+        RETURN concat(extract(epoch FROM timestamptz '01/02/1970')::int, 1 = NULL); END $$; \
+        CREATE FUNCTION alias(text, text, bool) RETURNS text LANGUAGE internal AS 'set_config_by_name'";
+    for (clause, change) in [
+        ("SET timezone = 5", "SET LOCAL timezone = 13"),
+        ("RESET ALL", "SET LOCAL transform_null_equals = on"),
+        ("RESET ALL", "PERFORM set_config('datestyle', 'dmy', true)"),
+        ("RESET ALL", "PERFORM alias('timezone', '13', true)"),
     ] {
+        let schema = format!("{schema}; ALTER FUNCTION constants() {clause}");
         let ddl = format!(
             "CREATE OR REPLACE FUNCTION setup() RETURNS void LANGUAGE plpgsql AS $$ BEGIN {change}; END $$"
         );
         let call = "SELECT constants()";
-        assert_no_earlier_plans(schema, Some(&ddl), &[(call, &[call])]);
+        assert_no_earlier_plans(&schema, Some(&ddl), &[(call, &[call])]);
     }
 }
 

@@ -282,3 +282,19 @@ async fn the_search_for_time_words_fails_no_query() {
         assert_eq!(value_or_sqlstate(&client, sql).await, expected, "{sql}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_set_clause_keeps_the_plans_after_another_setting_has_changed() {
+    let in_zone = create_function("in_zone() RETURNS void SET timezone = 13", "BEGIN END");
+    let body = "BEGIN PERFORM public.in_zone(); RETURN public.clock(); END";
+    let caller = create_function("caller() RETURNS text", body);
+    let setup = format!("{}; {in_zone}; {caller}", planned_at());
+    let Some(pooled) = start_with(&setup).await else { return };
+    let client = connect_app(pooled.port).await;
+    let call = "SELECT public.caller() WHERE set_config('app.tenant', 'a', true) = 'a'";
+    // The pool may discard the plans after a client's first call.
+    run(&client, call).await;
+    let first = value_or_sqlstate(&client, call).await;
+    assert!(first.contains(':'), "{first}");
+    assert_eq!(value_or_sqlstate(&client, call).await, first);
+}
