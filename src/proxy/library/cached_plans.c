@@ -34,8 +34,6 @@ enum
 /* The plan cache's list. */
 static dlist_head *saved_plans;
 
-/* Whether the client's transaction may have run SET or set_config. */
-static bool may_change_settings;
 /* The languages whose plans the transaction has invalidated. */
 static int	own_plans;
 /* The languages whose plans must not outlast the transaction. */
@@ -136,17 +134,16 @@ expire_plan(void *parser_argument)
 	expiring_plans |= MARKED;
 }
 
-/* Leaves out the proxy's statements, and SET clauses, which are undone before their caller continues. */
-void
-note_setting_command(void)
-{
-	may_change_settings = true;
-}
-
+/*
+ * Leaves out SET clauses, which are undone before their caller continues. Their
+ * entry is on top of the stack both when they take effect and when they end.
+ */
 static void
-on_setting_change(void)
+on_setting_change(const struct config_generic *setting)
 {
-	if (may_change_settings)
+	if (setting->stack && setting->stack->state == GUC_SAVE)
+		return;
+	if (is_in_plpgsql_call() || (IsTransactionState() && !is_proxy_statement()))
 		take_over_plans(languages_in_use());
 }
 
@@ -155,7 +152,6 @@ on_transaction_end(XactEvent event, void *argument)
 {
 	if (event != XACT_EVENT_COMMIT && event != XACT_EVENT_ABORT && event != XACT_EVENT_PREPARE)
 		return;
-	may_change_settings = false;
 	/* A procedure continues with its settings and plans after a commit. */
 	if (is_in_plpgsql_call())
 		return;
@@ -188,7 +184,7 @@ on_transaction_end(XactEvent event, void *argument)
 	on_assign_##name(type value, void *extra) \
 	{ \
 		if (!is_same(value, *setting_##name->variable)) \
-			on_setting_change(); \
+			on_setting_change(&setting_##name->gen); \
 		if (next_assign_##name) \
 			next_assign_##name(value, extra); \
 	}

@@ -125,6 +125,7 @@ typedef struct
 	/* Whether its calls must pass through begin_call() and end_call(). */
 	bool		may_compile;
 	bool		is_sql;
+	bool		has_set_clause;
 	/* Whether it is an SQL function that may put a constant such as 'now' into its caller's plan unseen. */
 	bool		may_inline_time;
 } FunctionTraits;
@@ -279,9 +280,10 @@ examine_function(FunctionTraits *traits, HeapTuple row)
 		inherit_effects(traits, language_handler(function->prolang));
 	if (has_lasting_set_clause(row))
 		traits->flags |= TOUCHED_SETTINGS;
+	traits->has_set_clause = !heap_attisnull(row, Anum_pg_proc_proconfig, NULL);
 	traits->is_sql = function->prolang == SQLlanguageId;
 	traits->may_inline_time = traits->is_sql && !function->proretset && !function->prosecdef &&
-		heap_attisnull(row, Anum_pg_proc_proconfig, NULL) && may_inline_relative_time(read_source(row));
+		!traits->has_set_clause && may_inline_relative_time(read_source(row));
 	if (function->prolang == ClanguageId)
 		traits->may_compile = strcmp(NameStr(function->proname), "plpgsql_validator") == 0;
 	else
@@ -351,7 +353,7 @@ note_function(Oid id)
 	return traits;
 }
 
-static bool
+bool
 is_proxy_statement(void)
 {
 	return ActivePortal && ActivePortal->prepStmtName &&
@@ -475,10 +477,7 @@ on_object_access(ObjectAccessType access, Oid catalog, Oid id, int part, void *a
 	{
 		note_function(id);
 		if (id == SET_CONFIG_OID && !is_proxy_statement())
-		{
 			calls_set_config = true;
-			note_setting_command();
-		}
 		needs_primary |= RecoveryInProgress() && !is_proxy_statement() && depends_on_server(id);
 	}
 	else if (access != OAT_NAMESPACE_SEARCH)
@@ -506,10 +505,16 @@ on_function_lookup(Oid id)
 static void
 on_function_call(FmgrHookEventType event, FmgrInfo *function, Datum *private)
 {
-	if (event == FHET_START)
-		note_function(function->fn_oid);
-	else
+	if (event != FHET_START)
 		end_call(function, event == FHET_ABORT);
+	else if (note_function(function->fn_oid).has_set_clause)
+	{
+		/*
+		 * SET LOCAL in the body would reuse the stack entry of the clause, and
+		 * look like it to on_setting_change(). This level ends with the clause's.
+		 */
+		NewGUCNestLevel();
+	}
 	if (next_fmgr)
 		next_fmgr(event, function, private);
 	if (event == FHET_START)
@@ -604,8 +609,6 @@ note_command(Node *command)
 			raise_flags(USED_SEQUENCE);
 			break;
 		case T_VariableSetStmt:
-			if (!is_proxy_statement())
-				note_setting_command();
 			raise_flags(TOUCHED_SETTINGS);
 			break;
 		case T_DeclareCursorStmt:

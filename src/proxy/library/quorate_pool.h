@@ -19,6 +19,7 @@ enum
 /* quorate_pool.c */
 extern struct config_generic *find_setting(const char *name);
 extern char *read_source(HeapTuple function);
+extern bool is_proxy_statement(void);
 
 /* catalog_stamp.c */
 extern void define_catalog_stamp(void);
@@ -47,7 +48,6 @@ extern uint64 hash_parser_settings(void);
 
 /* cached_plans.c */
 extern void init_cached_plans(void);
-extern void note_setting_command(void);
 extern void check_sql_plans(void);
 extern void expire_plans(void);
 extern void expire_plan(void *parser_argument);
