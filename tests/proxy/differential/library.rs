@@ -110,6 +110,25 @@ impl Rivals {
         replies
     }
 
+    /// Has the proxy prepare a statement again on every connection, and runs it. Only such a copy
+    /// can pass to another client.
+    fn run_copies(&mut self, execute: &[Request]) -> [Vec<Reply>; POOL_SIZE] {
+        let mut holders: [_; POOL_SIZE] = std::array::from_fn(|_| connect(&self.endpoint));
+        for sql in ["BEGIN", "SELECT pg_backend_pid(); COMMIT"] {
+            holders.iter_mut().for_each(|holder| _ = holder.query(sql));
+        }
+        self.run(execute)
+    }
+
+    /// Waits until `session` gets the result of such a copy.
+    fn wait_for_sharing(&mut self, session: &mut Connection, execute: &[Request]) {
+        let shared = wait_until(|| {
+            let (copies, found) = (self.run_copies(execute), exchange(session, execute));
+            copies.contains(&found).then_some(()).ok_or(format!("{found:?} is not in {copies:?}"))
+        });
+        shared.expect("the statement is not prepared again");
+    }
+
     /// Waits until no backend is due for an inspection, which would hide a fault of the library.
     fn wait_for_skips(&mut self) {
         let skipped = wait_until(|| {
@@ -191,24 +210,12 @@ fn only_an_equal_prepared_statement_is_shared() {
     exchange(&mut equal, &parse("TABLE parsed"));
     exchange(&mut other, &parse("TABLE tenant_b.parsed"));
     rivals.run(&parse("TABLE parsed"));
-    // Leaves a copy of the statement on each backend.
-    let mut spread = |rivals: &mut Rivals| {
-        let shared = wait_until(|| {
-            let mut holders: [_; POOL_SIZE] = std::array::from_fn(|_| connect(&rivals.endpoint));
-            for sql in ["BEGIN", "SELECT pg_backend_pid(); COMMIT"] {
-                holders.iter_mut().for_each(|holder| _ = holder.query(sql));
-            }
-            let (copies, found) = (rivals.run(&execute), exchange(&mut equal, &execute));
-            copies.contains(&found).then_some(()).ok_or(format!("{found:?} is not in {copies:?}"))
-        });
-        shared.expect("the statement is not prepared again");
-    };
     let new = ask(&mut cluster.admin, "TABLE tenant_b.parsed");
-    spread(&mut rivals);
+    rivals.wait_for_sharing(&mut equal, &execute);
     assert_eq!(exchange(&mut other, &execute), new);
 
     // The copies keep the old meaning of the name, which a later Parse does not have.
-    spread(&mut rivals);
+    rivals.wait_for_sharing(&mut equal, &execute);
     cluster.admin.query("ALTER TABLE tenant_b.parsed SET SCHEMA tenant_a");
     equal.query("BEGIN");
     exchange(&mut late, &parse("TABLE parsed"));
@@ -353,15 +360,23 @@ fn a_shared_statement_keeps_no_relative_time_of_an_inlined_function() {
     let Some(mut cluster) = start_cluster(false) else { return };
     cluster.prepare_run(Port::Direct);
     cluster.admin.query(RELATIVE_TIMES);
-    let sql = "SELECT inlined() = now()".to_owned();
-    let parse = [Request::Parse { name: "s", sql }, Request::Sync];
-    let bind = Request::Bind { portal: "", statement: "s", argument: None, binary: false };
-    let execute = [bind, Request::Execute { portal: "", rows: 0 }, Request::Sync];
+    // Only planning calls an immutable function, so equal results prove a shared plan.
+    cluster.admin.query(
+        "CREATE FUNCTION clock() RETURNS text IMMUTABLE LANGUAGE plpgsql \
+         AS 'BEGIN RETURN clock_timestamp(); END'",
+    );
+    let execute = |statement| {
+        let bind = Request::Bind { portal: "", statement, argument: None, binary: false };
+        [bind, Request::Execute { portal: "", rows: 0 }, Request::Sync]
+    };
     let mut rivals = Rivals::start(&cluster);
     let mut session = connect(&rivals.endpoint);
-    exchange(&mut session, &parse);
-    rivals.run(&parse);
-    rivals.wait_for_skips();
-    rivals.run(&execute);
-    assert_eq!(exchange(&mut session, &execute), ask(&mut cluster.admin, "SELECT true"));
+    for (name, sql) in [("control", "SELECT clock()"), ("s", "SELECT inlined() = now()")] {
+        let parse = [Request::Parse { name, sql: sql.to_owned() }, Request::Sync];
+        exchange(&mut session, &parse);
+        rivals.run(&parse);
+    }
+    rivals.wait_for_sharing(&mut session, &execute("control"));
+    rivals.run_copies(&execute("s"));
+    assert_eq!(exchange(&mut session, &execute("s")), ask(&mut cluster.admin, "SELECT true"));
 }
