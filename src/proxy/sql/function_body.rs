@@ -48,7 +48,6 @@ pub(super) fn keeps_state(body: &[u8]) -> bool {
 }
 
 /// Checks for a string that may be a constant such as `'now'`, whose value a cached plan keeps.
-/// `library/relative_times.c` does the same for backends with the server library.
 pub(super) fn has_relative_time(body: &[u8]) -> bool {
     TIME_WORDS.iter().any(|word| contains(body, word))
         && lexers(body).any(|mut lexer| {
