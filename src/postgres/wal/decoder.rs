@@ -4,10 +4,11 @@
 //! drops a record whose continuation was overwritten after a crash. The caller decides whether
 //! invalid WAL is an error or the end. [`super::reader`] supplies the pages from segment files.
 
-use quorate_types::Lsn;
+use quorate_types::{Lsn, SystemId, Timeline};
 
 use super::layout::{
-    PageHeader, RECORD_ALIGNMENT, RECORD_HEADER_BYTES, RecordHeader, page_offset, page_start,
+    PAGE_BYTES, PageHeader, RECORD_ALIGNMENT, RECORD_HEADER_BYTES, RecordHeader, page_offset,
+    page_start,
 };
 use super::record::Record;
 
@@ -26,6 +27,18 @@ struct PartialRecord {
     bytes: Vec<u8>,
 }
 
+/// The checks that recovery applies to consecutive page headers, which no checksum covers.
+#[derive(Debug, Clone)]
+struct HeaderCheck {
+    system_id: SystemId,
+    segment_bytes: u64,
+    timelines: Vec<Timeline>,
+    /// Taken from the first page, which the server has replayed.
+    magic: Option<u16>,
+    last_timeline: Option<u32>,
+    rejected: Option<Lsn>,
+}
+
 /// The state of decoding between two calls of [`WalDecoder::decode`].
 #[derive(Debug, Clone)]
 pub struct WalDecoder {
@@ -36,6 +49,7 @@ pub struct WalDecoder {
     previous_end: u64,
     partial: Option<PartialRecord>,
     kept_bytes: usize,
+    header_check: Option<Box<HeaderCheck>>,
 }
 
 impl WalDecoder {
@@ -49,12 +63,32 @@ impl WalDecoder {
             previous_end: lsn.0,
             partial: None,
             kept_bytes: kept_bytes.max(RECORD_HEADER_BYTES),
+            header_check: None,
         }
     }
 
     /// Starts at the first record that begins on the page of `lsn` or later.
     pub fn at_page_of(lsn: Lsn, kept_bytes: usize) -> Self {
         Self { is_searching: true, ..Self::at_record(Lsn(page_start(lsn.0)), kept_bytes) }
+    }
+
+    /// Also checks the other fields of each page header. Decoding continues after a rejected one,
+    /// because only a complete record tells damage from a leftover in a recycled segment.
+    pub(super) fn checking_headers(
+        self,
+        system_id: SystemId,
+        segment_bytes: u64,
+        timelines: Vec<Timeline>,
+    ) -> Self {
+        let (magic, last_timeline, rejected) = (None, None, None);
+        let check =
+            HeaderCheck { system_id, segment_bytes, timelines, magic, last_timeline, rejected };
+        Self { header_check: Some(Box::new(check)), ..self }
+    }
+
+    /// Returns the first page whose header [`Self::checking_headers`] has rejected.
+    pub(super) fn rejected_page(&self) -> Option<Lsn> {
+        self.header_check.as_ref()?.rejected
     }
 
     /// Returns the LSN of the next byte that is needed.
@@ -77,6 +111,11 @@ impl WalDecoder {
         }
         if header.address() != Some(address.0) || self.position < address.0 {
             return Err(InvalidWal(address));
+        }
+        if let Some(check) = &mut self.header_check
+            && !check.accepts(address, header)
+        {
+            check.rejected.get_or_insert(address);
         }
         if self.position == address.0 {
             self.enter_page(header)?;
@@ -146,6 +185,25 @@ impl WalDecoder {
             length: whole.seen,
             bytes: whole.bytes,
         })
+    }
+}
+
+impl HeaderCheck {
+    fn accepts(&mut self, address: Lsn, header: PageHeader<'_>) -> bool {
+        // Only the first page of a segment has a long header.
+        let expected = match address.0.is_multiple_of(self.segment_bytes) {
+            true => (Some(self.system_id.0), Some(self.segment_bytes), Some(PAGE_BYTES)),
+            false => (None, None, None),
+        };
+        let timeline = header.timeline();
+        let previous = std::mem::replace(&mut self.last_timeline, timeline);
+        self.magic = self.magic.or(header.magic());
+        let is_known = |id| previous == timeline || self.timelines.contains(&Timeline(id));
+        header.magic() == self.magic
+            && header.has_valid_flags()
+            && previous <= timeline
+            && timeline.is_some_and(is_known)
+            && (header.system_id(), header.segment_bytes(), header.page_bytes()) == expected
     }
 }
 

@@ -1,13 +1,11 @@
 //! Finds the LSN at which a standby without a WAL source stops replaying, from its files alone.
 
-use std::cell::Cell;
 use std::path::Path;
 
 use quorate_types::{Lsn, SystemId, Timeline};
 
 use super::Segment;
 use super::decoder::WalDecoder;
-use super::layout::{PAGE_BYTES, PageHeader};
 use super::reader::{Error, WalReader, open_segment};
 use super::timeline_history::TimelineHistory;
 
@@ -42,16 +40,13 @@ impl LocalWal<'_> {
         let first = first.map(|record| record.lsn).filter(|lsn| *lsn < segment_start(reached));
         let start = self.checkpoint.0.max(first.unwrap_or_default());
 
-        let (rejected, mut is_valid) = (Cell::new(None), self.header_check());
-        let inspect = |address: u64, page: &[u8]| {
-            if rejected.get().is_none() && !is_valid(address, PageHeader(page)) {
-                rejected.set(Some(Lsn(address)));
-            }
-        };
-        let mut reader = self.reader(WalDecoder::at_record(start, 0)).inspect_pages(inspect);
+        let decoder = WalDecoder::at_record(start, 0);
+        let decoder =
+            decoder.checking_headers(self.system_id, self.segment_bytes, self.timelines());
+        let mut reader = self.reader(decoder);
         let mut end = start;
         while end <= segment_start(reached + 1) {
-            match (reader.next_record(), rejected.get()) {
+            match (reader.next_record(), reader.decoder().rejected_page()) {
                 (Ok(record), None) => end = record.end,
                 (Ok(_), damaged_page) => return Ok(Some(LocalEnd { lsn: end, damaged_page })),
                 // Without a complete record, a rejected page is a leftover in a recycled segment.
@@ -77,27 +72,11 @@ impl LocalWal<'_> {
         })
     }
 
-    /// Returns the checks that recovery applies to consecutive page headers, which no checksum covers.
-    fn header_check(&self) -> impl FnMut(u64, PageHeader<'_>) -> bool {
-        let is_known = |timeline: u32| match self.history {
-            Some(history) => {
-                history.timeline.0 == timeline
-                    || history.entries.iter().any(|entry| entry.timeline.0 == timeline)
-            }
-            None => timeline <= self.checkpoint.1.0,
+    /// Returns the timelines that a page header may name.
+    fn timelines(&self) -> Vec<Timeline> {
+        let Some(history) = self.history else {
+            return (1..=self.checkpoint.1.0).map(Timeline).collect();
         };
-        let sizes = (Some(self.system_id.0), Some(self.segment_bytes), Some(PAGE_BYTES));
-        // The first page has been replayed, so it has the server's magic number.
-        let (mut magic, mut timeline) = (None, None);
-        move |address: u64, header: PageHeader<'_>| {
-            let is_first = address.is_multiple_of(self.segment_bytes);
-            let found = (header.system_id(), header.segment_bytes(), header.page_bytes());
-            let previous = std::mem::replace(&mut timeline, header.timeline());
-            header.magic() == *magic.get_or_insert(header.magic())
-                && header.has_valid_flags()
-                && previous <= timeline
-                && timeline.is_some_and(is_known)
-                && found == if is_first { sizes } else { (None, None, None) }
-        }
+        history.entries.iter().map(|entry| entry.timeline).chain([history.timeline]).collect()
     }
 }

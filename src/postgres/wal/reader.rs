@@ -72,15 +72,11 @@ pub(super) fn open_segment(path: &Path) -> io::Result<File> {
 /// Opens a segment by its number. Returns `None` if there is no such file.
 type OpenSegment<'a> = Box<dyn Fn(u64) -> io::Result<Option<File>> + 'a>;
 
-/// Receives a page and its address.
-type InspectPage<'a> = Box<dyn FnMut(u64, &[u8]) + 'a>;
-
 /// Feeds a decoder from segment files. It blocks on disk I/O, and reads each page only once.
 pub struct WalReader<'a> {
     decoder: WalDecoder,
     segment_bytes: u64,
     open: OpenSegment<'a>,
-    inspect: Option<InspectPage<'a>>,
     segment: Option<(u64, File)>,
     page: Vec<u8>,
     page_address: Option<u64>,
@@ -94,20 +90,11 @@ impl<'a> WalReader<'a> {
         open: impl Fn(u64) -> io::Result<Option<File>> + 'a,
     ) -> Self {
         let (open, page) = (Box::new(open), vec![0; PAGE_BYTES as usize]);
-        Self {
-            decoder,
-            segment_bytes,
-            open,
-            inspect: None,
-            segment: None,
-            page,
-            page_address: None,
-        }
+        Self { decoder, segment_bytes, open, segment: None, page, page_address: None }
     }
 
-    /// Shows each page to `inspect` before it is decoded.
-    pub(super) fn inspect_pages(self, inspect: impl FnMut(u64, &[u8]) + 'a) -> Self {
-        Self { inspect: Some(Box::new(inspect)), ..self }
+    pub(super) fn decoder(&self) -> &WalDecoder {
+        &self.decoder
     }
 
     /// Reads the newest timeline in `wal_dir` and its ancestors.
@@ -156,9 +143,6 @@ impl<'a> WalReader<'a> {
             _ => (self.open)(number).map_err(failed)?.ok_or(InvalidWal(Lsn(address)))?,
         };
         file.read_exact_at(&mut self.page, address % self.segment_bytes).map_err(failed)?;
-        if let Some(inspect) = &mut self.inspect {
-            inspect(address, &self.page);
-        }
         (self.segment, self.page_address) = (Some((number, file)), Some(address));
         Ok(())
     }
