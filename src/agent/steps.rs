@@ -49,6 +49,7 @@ use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 
 use crate::driver::Error;
 pub use pre_checkpoint::{CheckpointSample, PreCheckpoint};
+use promote::Access;
 pub use settings::EffectiveSettings;
 pub use walsenders::{NAMES_CHANGED, WalsenderState};
 
@@ -121,8 +122,13 @@ pub trait Server: Send {
     /// Terminates those of the walsenders that exist.
     fn terminate_walsenders(&mut self, pids: &[i32]) -> impl Future<Output = Result<()>> + Send;
 
-    /// Requests a promotion without waiting for it.
-    fn request_promotion(&mut self) -> impl Future<Output = Result<()>> + Send;
+    /// Signals every backend and walsender to exit, including those that are still logging in.
+    /// Needs no session.
+    fn terminate_all_connections(&mut self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Requests a promotion. With [`Access::Signals`], returns only once a login succeeds, so the
+    /// caller must apply a timeout.
+    fn request_promotion(&mut self, access: Access) -> impl Future<Output = Result<()>> + Send;
 
     /// Writes a WAL record and flushes it locally, without waiting for standbys. Returns its end
     /// LSN.
@@ -140,6 +146,7 @@ pub trait Server: Send {
         &mut self,
         own: Timeline,
         wanted: Timeline,
+        access: Access,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Returns the start LSN of each epoch in `timeline`, or `None` if it has no history file.
@@ -201,6 +208,14 @@ pub trait Driver: Sync {
         epoch: Epoch,
         sync: &SyncConfig,
         held: bool,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Writes the settings of a primary whose writes are blocked, and reloads with a signal. On
+    /// return, every new process has them.
+    fn apply_primary_without_sql(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Returns the failover-related settings as a new PostgreSQL session sees them. Every process

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
+use quorate_agent::steps::promote::Access;
 use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
@@ -40,13 +41,15 @@ pub struct PgServer<'a> {
     user: &'a OsUser,
     /// Driver of the member that this PostgreSQL server belongs to; `None` for a standalone server.
     database: Option<&'a PgDatabase>,
+    /// New history files that wait for a session, which is needed to queue them for the archiver.
+    unqueued_histories: Vec<Timeline>,
 }
 
 impl<'a> PgServer<'a> {
     /// Creates the failover step interface for a standalone PostgreSQL server that is reached
     /// through `session` and runs as `user` with its files at `layout`.
     pub fn new(session: &'a mut SqlSession, layout: &'a Layout, user: &'a OsUser) -> Self {
-        Self { session, layout, user, database: None }
+        Self { session, layout, user, database: None, unqueued_histories: Vec::new() }
     }
 
     /// Creates the failover step interface for the member's PostgreSQL server, reached through
@@ -54,6 +57,17 @@ impl<'a> PgServer<'a> {
     pub(super) fn for_database(session: &'a mut SqlSession, database: &'a PgDatabase) -> Self {
         let (layout, user) = (&database.settings.layout, &database.user);
         Self { database: Some(database), ..Self::new(session, layout, user) }
+    }
+
+    fn managed_database(&self) -> Result<&'a PgDatabase> {
+        self.database.ok_or_else(|| error::failed("the server does not belong to a member"))
+    }
+
+    async fn queue_history_files(&mut self) {
+        let written = std::mem::take(&mut self.unqueued_histories);
+        if let Some(database) = self.database.filter(|_| !written.is_empty()) {
+            database.queue_history_files(self.session, written).await;
+        }
     }
 }
 
@@ -128,7 +142,18 @@ impl steps::Server for PgServer<'_> {
         self.session.terminate_walsenders(pids).await.map_err(error::sql)
     }
 
-    async fn request_promotion(&mut self) -> Result<()> {
+    async fn terminate_all_connections(&mut self) -> Result<()> {
+        let database = self.managed_database()?;
+        database.terminate_all_connections().await
+    }
+
+    async fn request_promotion(&mut self, access: Access) -> Result<()> {
+        if access != Access::Sql {
+            let database = self.managed_database()?;
+            Box::pin(database.signal_promotion(self.session)).await?;
+            self.queue_history_files().await;
+            return Ok(());
+        }
         let summarizes = self.session.request_promotion().await.map_err(error::sql)?;
         // PostgreSQL does not wake the summarizer, which can sleep for 30 s. A reload does.
         let mut pause = SUMMARIZER_WAKE_INTERVAL;
@@ -154,13 +179,18 @@ impl steps::Server for PgServer<'_> {
         }
     }
 
-    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
+    async fn fill_history_gap(
+        &mut self,
+        own: Timeline,
+        wanted: Timeline,
+        access: Access,
+    ) -> Result<()> {
         let (wal, user) = (self.layout.wal_dir(), self.user.clone());
         let filled =
             blocking(move || timeline_history::fill_history_gaps(&wal, own, wanted, &user)).await?;
-        let filled = filled.map_err(|e| Error::Failed(e.to_string()))?;
-        if let Some(database) = self.database.filter(|_| !filled.is_empty()) {
-            database.queue_history_files(self.session, filled).await;
+        self.unqueued_histories = filled.map_err(|e| Error::Failed(e.to_string()))?;
+        if access == Access::Sql {
+            self.queue_history_files().await;
         }
         Ok(())
     }
@@ -260,6 +290,13 @@ impl<'a> steps::Driver for StepDriver<'a> {
         let names = synchronous(sync, &self.database.settings.keyring.names);
         let files = self.database.config_files_in_effect(role, names, self.spec).await?;
         self.database.reconfigure(server.session, &files).await
+    }
+
+    async fn apply_primary_without_sql(&self, epoch: Epoch, sync: &SyncConfig) -> Result<()> {
+        let role = ReplicationRole::Primary { epoch, read_only: true };
+        let names = synchronous(sync, &self.database.settings.keyring.names);
+        let files = self.database.config_files_in_effect(role, names, self.spec).await?;
+        Box::pin(self.database.reconfigure_without_sql(&files)).await
     }
 
     async fn ping_postmaster(&self) -> bool {

@@ -9,7 +9,11 @@
 //! fork. Their walsenders then cascade, and release no commit. Each stops at the fork, and
 //! PostgreSQL applies a pending reload before the next replication command. Whichever walsender
 //! sends the new timeline has the new settings.
+//!
+//! If a replayed catalog lock blocks all logins, the same steps end recovery with files and signals
+//! ([`Access::Signals`]). The promotion is then repeated with SQL, for the steps that need a session.
 
+use std::future::Future;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -75,6 +79,60 @@ impl From<Error> for driver::Error {
     }
 }
 
+/// The way in which a promotion reaches the standby.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    Sql,
+    /// Files and signals. No login succeeds until recovery has ended.
+    Signals {
+        /// The timeline on which the standby was sealed.
+        timeline: Timeline,
+    },
+}
+
+/// Single operations from which [`promote_despite_lock`] chooses the [`Access`].
+pub trait Promoter: Sync {
+    /// Whether the running standby was sealed without SQL.
+    fn is_locked_out(&self) -> bool;
+
+    /// Checks whether the server is in recovery without a WAL receiver, and one of the agent's
+    /// sessions waits for a lock.
+    fn awaits_replayed_lock(&self) -> impl Future<Output = bool> + Send;
+
+    /// Returns the timeline of the last seal, unless this promotion cannot do without SQL.
+    fn timeline_for_signals(&self) -> Option<Timeline>;
+
+    /// Runs [`promote`], with whatever the driver needs before and after it.
+    fn attempt(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        access: Access,
+    ) -> impl Future<Output = Result<Lineage>> + Send;
+}
+
+/// Promotes with SQL, and first with signals if a catalog lock blocks all logins. The caller must
+/// apply a timeout.
+pub async fn promote_despite_lock<P: Promoter>(
+    promoter: &P,
+    epoch: Epoch,
+    sync: &SyncConfig,
+) -> Result<Lineage> {
+    if !(promoter.is_locked_out() && promoter.awaits_replayed_lock().await) {
+        // A seal can use an open session, but a promotion needs a new one.
+        match promoter.attempt(epoch, sync, Access::Sql).await {
+            Err(_) if promoter.awaits_replayed_lock().await => {}
+            outcome => return outcome,
+        }
+    }
+    let Some(timeline) = promoter.timeline_for_signals() else {
+        return Err(driver::Error::Failed("a catalog lock blocks all logins".to_owned()));
+    };
+    warn!(%epoch, "a catalog lock of the lost primary blocks all logins; promoting by signal");
+    promoter.attempt(epoch, sync, Access::Signals { timeline }).await?;
+    promoter.attempt(epoch, sync, Access::Sql).await
+}
+
 /// Promotes the running standby, which has stopped receiving WAL (is sealed), to the timeline of
 /// `epoch`. The synchronous replication configuration `sync` and a block on client writes take
 /// effect before the promotion. Returns the start LSN of each epoch. The caller must apply a timeout.
@@ -83,29 +141,36 @@ pub async fn promote<RT: Runtime, D: Driver>(
     server: &mut D::Server,
     epoch: Epoch,
     sync: &SyncConfig,
+    access: Access,
 ) -> Result<Lineage> {
     let guard = driver.guard()?;
     validate_sync_config(driver, sync)?;
     let late = without(Mutant::NamesAfterPromotion);
     let asynchronous = late.then(|| SyncConfig::asynchronous(sync.epoch, sync.seq));
     let before = asynchronous.as_ref().unwrap_or(sync);
-    apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
-    server.exclude_clients().await?;
+    match access {
+        Access::Sql => apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?,
+        Access::Signals { .. } => driver.apply_primary_without_sql(epoch, before).await?,
+    }
     let timeout = match driver.restores_unlogged() {
         // PostgreSQL syncs each of the tables. The caller's deadline may be shorter.
         true => UNLOGGED_HOLDER_TIMEOUT,
         false => PROMOTE_TIMEOUT,
     };
-    terminate_walsenders::<RT, _>(server, timeout).await?;
-    for member in &sync.members {
-        // Its walreceiver requests the slot within milliseconds of the promotion.
-        driver.create_slot(server, member, true).await?;
+    let mut startup = None;
+    if access == Access::Sql {
+        server.exclude_clients().await?;
+        terminate_walsenders::<RT, _>(server, timeout).await?;
+        for member in &sync.members {
+            // Its walreceiver requests the slot within milliseconds of the promotion.
+            driver.create_slot(server, member, true).await?;
+        }
+        // Its wait event will be outdated, so the startup process is judged by its activity alone.
+        startup = Some(StandbyStatus { startup_wait_type: None, ..server.standby_status().await? });
     }
-    // Its wait event will be outdated, so the startup process is judged by its activity alone.
-    let startup = StandbyStatus { startup_wait_type: None, ..server.standby_status().await? };
     let (promotion, stall) = (
-        promote_to_timeline::<RT, _>(server, epoch),
-        await_stall::<RT, D>(driver, &startup, timeout),
+        promote_to_timeline::<RT, _>(server, epoch, access),
+        await_stall::<RT, D>(driver, startup.as_ref(), timeout),
     );
     let lineage = match first_of(vec![Box::pin(promotion), Box::pin(stall.map(Err))]).await {
         Ok(lineage) => lineage,
@@ -121,18 +186,23 @@ pub async fn promote<RT: Runtime, D: Driver>(
         apply_primary_settings::<RT, D>(driver, server, epoch, sync, true).await?;
     }
     info!(%epoch, start = %lineage.last().map(|l| l.start).unwrap_or_default(), "promoted");
-    // The postmaster had the names before the last old walsender exited.
-    let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
-    driver.walsenders(|known| known.mark_applied(refreshed));
+    // Without SQL, nothing has waited for the old walsenders.
+    if access == Access::Sql {
+        // The postmaster had the names before the last old walsender exited.
+        let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
+        driver.walsenders(|known| known.mark_applied(refreshed));
+    }
     Ok(lineage)
 }
 
-/// Returns once the startup process has made no progress for `timeout`.
+/// Returns once the startup process has made no progress for `timeout`. Without its status, only the
+/// caller's deadline applies.
 async fn await_stall<RT: Runtime, D: Driver>(
     driver: &D,
-    startup: &StandbyStatus,
+    startup: Option<&StandbyStatus>,
     timeout: Duration,
 ) -> Error {
+    let Some(startup) = startup else { return std::future::pending().await };
     let progress = || async {
         RT::sleep(PROGRESS_CHECK_INTERVAL).await;
         while !driver.is_making_progress(startup).await {
@@ -172,17 +242,28 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(
 pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     server: &mut S,
     epoch: Epoch,
+    access: Access,
 ) -> std::result::Result<Lineage, Error> {
-    let status = server.standby_status().await?;
-    if status.in_recovery {
-        if status.has_receiver && !without(Mutant::NoSeal) {
-            return Err(Error::NotSealed);
+    let standby_timeline = match access {
+        Access::Sql => {
+            let status = server.standby_status().await?;
+            if status.in_recovery && status.has_receiver && !without(Mutant::NoSeal) {
+                return Err(Error::NotSealed);
+            }
+            status.in_recovery.then_some(status.control_timeline)
         }
+        // `Promoter::awaits_replayed_lock` has found no WAL receiver.
+        Access::Signals { timeline } => Some(timeline),
+    };
+    if let Some(own) = standby_timeline {
         if !without(Mutant::TimelineNotEpoch) {
-            server.fill_history_gap(status.control_timeline, epoch.timeline()).await?;
+            server.fill_history_gap(own, epoch.timeline(), access).await?;
         }
-        server.terminate_clients(None).await?;
-        server.request_promotion().await?;
+        match access {
+            Access::Sql => _ = server.terminate_clients(None).await?,
+            Access::Signals { .. } => server.terminate_all_connections().await?,
+        }
+        server.request_promotion(access).await?;
         while server.is_in_recovery().await? {
             RT::sleep(PROMOTE_POLL_INTERVAL).await;
         }
@@ -190,7 +271,7 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     let found = server.current_timeline().await?;
     let wanted = if without(Mutant::TimelineNotEpoch) { found } else { epoch.timeline() };
     if found != wanted {
-        return Err(match status.in_recovery {
+        return Err(match standby_timeline.is_some() {
             true => Error::WrongTimeline { found, wanted },
             false => Error::AlreadyPrimary { found },
         });

@@ -3,29 +3,29 @@
 //! A standby replays exclusive locks. If the primary fails during `VACUUM FULL` of a catalog, only a
 //! promotion, or WAL from a new primary, releases them. These steps use files and signals instead of
 //! SQL, and are taken only after the usual ones have failed on a lock.
+//! [`quorate_agent::steps::promote`] defines their order in a promotion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_agent::driver::{Error, SealedWalEnd, ServerStatus};
-use quorate_domain::protocol::sync_config::SyncConfig;
-use quorate_domain::state::ClusterSpec;
 use quorate_postgres::auth::login_fallback::AGENT_ROLE;
 use quorate_postgres::files;
 use quorate_postgres::process::pending_logins::{LoginScope, PendingLogins};
 use quorate_postgres::process::titles::{self, ReceiverActivity};
 use quorate_postgres::process::{signals, start};
 use quorate_postgres::sql::ping;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::local_end::{LocalEnd, LocalWal};
 use quorate_postgres::wal::{newest_timeline_at, timeline_history};
+use quorate_types::Timeline;
 use quorate_types::lock::MutexExt;
-use quorate_types::{Epoch, Timeline};
 use tracing::warn;
 
 use super::seal::lineage;
 use crate::error::{self, Result, failed};
-use crate::parameters::conf::{ConfigFiles, ReplicationRole, synchronous};
+use crate::parameters::conf::ConfigFiles;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,8 +44,7 @@ impl PgDatabase {
         self.state.lock_unpoisoned().process.last_seal.is_some_and(|seal| seal.is_locked)
     }
 
-    /// Checks whether the server is in recovery without a WAL receiver, and one of the agent's
-    /// sessions waits for a lock.
+    /// See [`quorate_agent::steps::promote::Promoter::awaits_replayed_lock`].
     pub(super) async fn awaits_replayed_lock(&self) -> bool {
         self.locked_standby().await == Some(ReceiverActivity::Absent)
     }
@@ -155,54 +154,35 @@ impl PgDatabase {
         value.await.map_err(error::start)
     }
 
-    /// Ends recovery in the order of [`quorate_agent::steps::promote`], which the caller then repeats
-    /// on the primary. The caller must apply a timeout.
-    pub(super) async fn promote_without_sql(
-        &self,
-        epoch: Epoch,
-        sync: &SyncConfig,
-        spec: &ClusterSpec,
-    ) -> Result<()> {
-        let seal = {
-            let process = &self.state.lock_unpoisoned().process;
-            // The restore of unlogged tables must keep clients out, which only a login can verify.
-            process.last_seal.filter(|_| process.unlogged_admission.is_none())
-        };
-        let seal = seal.ok_or_else(|| failed("a catalog lock blocks all logins"))?;
-        warn!(%epoch, "a catalog lock of the lost primary blocks all logins; promoting by signal");
+    /// See [`quorate_agent::steps::Server::terminate_all_connections`].
+    pub(crate) async fn terminate_all_connections(&self) -> Result<()> {
         let postmaster = self.known_postmaster().await?;
-        self.block_subscriptions(None).await?;
-        let role = ReplicationRole::Primary { epoch, read_only: true };
-        let names = synchronous(sync, &self.settings.keyring.names);
-        self.reconfigure_without_sql(&self.config_files_in_effect(role, names, spec).await?)
-            .await?;
-
-        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
-        let request = move || {
-            let (wal, wanted) = (layout.wal_dir(), epoch.timeline());
-            let filled = timeline_history::fill_history_gaps(&wal, seal.timeline, wanted, &user);
-            let filled = filled.map_err(failed)?;
+        let terminate = move || {
             // With no session listed, every connection counts as a login.
-            let mut all = PendingLogins::list(postmaster, LoginScope::All).map_err(failed)?;
-            all.update(&BTreeSet::new()).and_then(|()| all.terminate()).map_err(failed)?;
-            files::write_atomic(&layout.pgdata.join("promote"), b"", 0o600, &user)
-                .map_err(error::file)?;
+            let mut all = PendingLogins::list(postmaster, LoginScope::All)?;
+            all.update(&BTreeSet::new())?;
+            all.terminate()
+        };
+        blocking(terminate).await?.map_err(failed)
+    }
+
+    /// Requests a promotion as `pg_ctl` does, and waits until `session` reaches a primary. The caller
+    /// must apply a timeout.
+    pub(crate) async fn signal_promotion(&self, session: &mut SqlSession) -> Result<()> {
+        let postmaster = self.known_postmaster().await?;
+        let (file, user) = (self.settings.layout.pgdata.join("promote"), self.user.clone());
+        let request = move || {
+            files::write_atomic(&file, b"", 0o600, &user).map_err(error::file)?;
             signals::check_promotion(postmaster).map_err(failed)?;
-            Result::Ok(filled)
+            Result::Ok(())
         };
         // A start waits for this queue and removes the request, so a canceled call promotes no later server.
-        let filled = self.settings_writes.write(request).await??;
-
-        let mut session = self.take_worker_session();
+        self.settings_writes.write(request).await??;
         while !matches!(session.is_in_recovery().await, Ok(false)) {
             // This wakes the WAL summarizer, for which a promotion waits.
             signals::reload(postmaster).map_err(failed)?;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        if !filled.is_empty() {
-            self.queue_history_files(&mut session, filled).await;
-        }
-        self.worker_session.put(session);
         Ok(())
     }
 }

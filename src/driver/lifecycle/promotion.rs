@@ -3,15 +3,16 @@
 
 use std::time::Duration;
 
-use quorate_agent::steps::{Driver as _, confirm, open, promote};
+use quorate_agent::steps::promote::{self, Access, Promoter};
+use quorate_agent::steps::{Driver as _, confirm, open};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::config::conf::syncs_slots;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_types::Epoch;
 use quorate_types::lock::MutexExt;
+use quorate_types::{Epoch, Timeline};
 use tracing::warn;
 
 use crate::error::Result;
@@ -24,6 +25,32 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between checks whether new sessions see a reload.
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+impl Promoter for StepDriver<'_> {
+    fn is_locked_out(&self) -> bool {
+        self.database.is_locked_out()
+    }
+
+    async fn awaits_replayed_lock(&self) -> bool {
+        self.database.awaits_replayed_lock().await
+    }
+
+    fn timeline_for_signals(&self) -> Option<Timeline> {
+        let process = &self.database.state.lock_unpoisoned().process;
+        // The restore of unlogged tables must keep clients out, which only a login can verify.
+        process.last_seal.filter(|_| process.unlogged_admission.is_none()).map(|seal| seal.timeline)
+    }
+
+    async fn attempt(&self, epoch: Epoch, sync: &SyncConfig, access: Access) -> Result<Lineage> {
+        let (database, spec) = (self.database, self.spec);
+        match access {
+            Access::Sql => Box::pin(database.promote_with_sql(epoch, sync, spec)).await,
+            Access::Signals { .. } => {
+                Box::pin(database.promote_with_signals(epoch, sync, spec, access)).await
+            }
+        }
+    }
+}
+
 impl PgDatabase {
     pub(crate) async fn promote(
         &self,
@@ -31,15 +58,24 @@ impl PgDatabase {
         sync: &SyncConfig,
         spec: &ClusterSpec,
     ) -> Result<Lineage> {
-        if !(self.is_locked_out() && self.awaits_replayed_lock().await) {
-            // A seal can use an open session, but a promotion needs a new one.
-            match Box::pin(self.promote_with_sql(epoch, sync, spec)).await {
-                Err(_) if self.awaits_replayed_lock().await => {}
-                outcome => return outcome,
-            }
-        }
-        Box::pin(self.promote_without_sql(epoch, sync, spec)).await?;
-        Box::pin(self.promote_with_sql(epoch, sync, spec)).await
+        promote::promote_despite_lock(&StepDriver { database: self, spec }, epoch, sync).await
+    }
+
+    async fn promote_with_signals(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        spec: &ClusterSpec,
+        access: Access,
+    ) -> Result<Lineage> {
+        let driver = StepDriver { database: self, spec };
+        Box::pin(self.block_subscriptions(None)).await?;
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let lineage =
+            promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync, access).await?;
+        self.worker_session.put(session);
+        Ok(lineage)
     }
 
     async fn promote_with_sql(
@@ -59,7 +95,9 @@ impl PgDatabase {
         Box::pin(self.read_xid_bound(&driver, &mut session, epoch)).await;
         Box::pin(self.discard_surplus_wal(&mut session, epoch)).await;
         let mut server = PgServer::for_database(&mut session, self);
-        let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
+        let lineage =
+            promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync, Access::Sql)
+                .await?;
         let were_clients_rejected = self.readmit_clients();
         if self.discard_early_xid_bound(&lineage) || were_clients_rejected {
             Box::pin(driver.write_primary(&mut server, epoch, sync, true)).await?;

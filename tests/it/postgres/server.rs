@@ -420,7 +420,11 @@ impl PgMember {
     /// Promotes without changing the settings.
     pub async fn try_promote(&mut self, epoch: u64) -> Result<PromotedAt, promote::Error> {
         let mut server = self.server();
-        let promotion = promote::promote_to_timeline::<BootRuntime, _>(&mut server, Epoch(epoch));
+        let promotion = promote::promote_to_timeline::<BootRuntime, _>(
+            &mut server,
+            Epoch(epoch),
+            promote::Access::Sql,
+        );
         tokio::time::timeout(TEST_TIMEOUT, promotion).await.expect("promotion completes")?;
         let timeline = Epoch(epoch).timeline();
         let history = timeline_history::read(&self.layout.wal_dir(), timeline).unwrap().unwrap();

@@ -397,6 +397,22 @@ impl Machine {
         }
     }
 
+    /// Sends a signal to the local server's processes, which needs no session.
+    pub(super) async fn signal(
+        &self,
+        act: impl FnOnce(&mut Server, BootTime) -> Result<(), ServerError>,
+    ) -> Result<(), Error> {
+        self.lag(STATEMENT_US).await;
+        let result = self.with(|inner, now| {
+            let server = &mut inner.host.server;
+            if !server.run().is_some_and(|run| run.postmaster.alive) {
+                return Err(ServerError::NotRunning);
+            }
+            act(server, now)
+        });
+        result.map_err(refusal_to_error)
+    }
+
     /// Queries the local server's status.
     pub(super) async fn status(&self) -> Result<SimStatus, Error> {
         self.sql(|server, _| server.status()).await

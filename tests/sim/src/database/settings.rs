@@ -94,12 +94,7 @@ impl SimDatabase {
     /// Writes the running server's settings and reloads it. Returns before every process has read
     /// them.
     pub(super) async fn reconfigure(&self, settings: &Settings) -> Result<(), Error> {
-        self.machine.write_disk(true).await?;
-        if self.machine.fails_settings_change() {
-            return Err(Error::Failed("the settings cannot be written".to_owned()));
-        }
-        self.machine.with(|inner, _| inner.host.server.write_conf(settings.clone()));
-        self.memory().installed = Some(settings.clone());
+        self.write_settings(settings).await?;
         self.machine
             .sql(|server, now| {
                 server.status()?;
@@ -107,6 +102,32 @@ impl SimDatabase {
                 Ok(())
             })
             .await
+    }
+
+    /// Like [`Self::reconfigure`]. On return, every new process has the settings.
+    pub(super) async fn reconfigure_without_sql(&self, settings: &Settings) -> Result<(), Error> {
+        self.write_settings(settings).await?;
+        let reload = self.machine.signal(|server, now| {
+            server.reload(now);
+            Ok(())
+        });
+        reload.await?;
+        // Production sees the same from two pings.
+        let is_loaded = |server: &Server, _| {
+            server.run().is_some_and(|run| *run.postmaster.conf == *settings).then_some(())
+        };
+        let loaded = self.machine.until(RELOAD_TIMEOUT, is_loaded).await;
+        loaded.ok_or_else(|| Error::NotReady("the postmaster does not respond".to_owned()))
+    }
+
+    async fn write_settings(&self, settings: &Settings) -> Result<(), Error> {
+        self.machine.write_disk(true).await?;
+        if self.machine.fails_settings_change() {
+            return Err(Error::Failed("the settings cannot be written".to_owned()));
+        }
+        self.machine.with(|inner, _| inner.host.server.write_conf(settings.clone()));
+        self.memory().installed = Some(settings.clone());
+        Ok(())
     }
 
     /// Waits until sessions see the role and epoch of these settings.

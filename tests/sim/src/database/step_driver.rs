@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
+use quorate_agent::steps::promote::Access;
 use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
@@ -16,7 +17,7 @@ use quorate_world::pg::walsender::SenderState;
 use quorate_world::pg::{DataDir, Pid, Server, ServerError, SimStatus, TimelineHistory};
 
 use super::SimDatabase;
-use super::machine::{Machine, refusal_to_error};
+use super::machine::{Machine, STATEMENT_TIMEOUT, refusal_to_error};
 use super::seal::lineage_of;
 use super::settings::{ConfiguredRole, SEALED_RETRY_INTERVAL, render_sync_names, standby_name};
 
@@ -244,15 +245,37 @@ impl steps::Server for SimSession<'_> {
         Ok(())
     }
 
-    async fn request_promotion(&mut self) -> Result<()> {
-        self.0.sql(|server, now| server.promote(now, None)).await
+    async fn terminate_all_connections(&mut self) -> Result<()> {
+        let terminated = self.0.signal(|server, now| {
+            let run = server.run().ok_or(ServerError::NotRunning)?;
+            let pids: Vec<Pid> = run.sessions.keys().chain(run.senders.keys()).copied().collect();
+            for pid in pids {
+                server.terminate(now, pid);
+            }
+            Ok(())
+        });
+        terminated.await
+    }
+
+    async fn request_promotion(&mut self, access: Access) -> Result<()> {
+        if access == Access::Sql {
+            return self.0.sql(|server, now| server.promote(now, None)).await;
+        }
+        self.0.write_disk(true).await?;
+        self.0.signal(|server, now| server.signal_promotion(now, None)).await?;
+        let is_primary = |server: &Server, _| server.status().ok().filter(|s| !s.in_recovery);
+        while self.0.until(STATEMENT_TIMEOUT, is_primary).await.is_none() {
+            // Production's reload signal fails once the postmaster is gone.
+            self.0.signal(|_, _| Ok(())).await?;
+        }
+        Ok(())
     }
 
     async fn emit_wal_record(&mut self) -> Result<Lsn> {
         self.0.emit_wal_record().await
     }
 
-    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
+    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline, _: Access) -> Result<()> {
         self.0.write_disk(true).await?;
         self.0.with(|inner, _| match inner.host.server.dir_mut() {
             Some(dir) => fill_below(dir, own, wanted),
@@ -308,6 +331,11 @@ impl<'a> steps::Driver for &'a SimDatabase {
     ) -> Result<()> {
         self.reconfigure(&self.settings(&ConfiguredRole::Primary { epoch, sync, read_only: held }))
             .await
+    }
+
+    async fn apply_primary_without_sql(&self, epoch: Epoch, sync: &SyncConfig) -> Result<()> {
+        let role = ConfiguredRole::Primary { epoch, sync, read_only: true };
+        self.reconfigure_without_sql(&self.settings(&role)).await
     }
 
     async fn ping_postmaster(&self) -> bool {
