@@ -5,6 +5,7 @@
 //! steps. Running processes outlive the daemon, because they belong to a [`Machine`].
 //! [`SimMachines`] holds all machines and is notified of their power events and faults.
 
+mod catalog_lock;
 mod client_sessions;
 mod faults;
 mod files;
@@ -87,6 +88,11 @@ struct DriverCache {
     connected_settings: Option<Settings>,
     installed: Option<Settings>,
     known_primary: bool,
+    /// Whether this driver has started the server sealed, and has given it no upstream since.
+    only_sealed: bool,
+    last_seal: Option<catalog_lock::LastSeal>,
+    /// Start of the oldest status query that got no response.
+    unanswered_since: Option<BootTime>,
     activity: ClientActivity,
     slots: quorate_agent::steps::slots::SlotState,
     notices: Vec<(NoticeCode, String)>,
@@ -175,6 +181,7 @@ impl SimMachines {
             return Err(Error::Host(format!("there is no place for {}", member.name)));
         };
         machine.lag((1_000, 20_000)).await;
+        machine.lock().has_agent_session = false;
         Ok(Arc::new(SimDatabase::new(member.name.clone(), machine)))
     }
 

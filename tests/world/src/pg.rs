@@ -15,6 +15,7 @@
 //! Each PostgreSQL behavior that the product's safety relies on has a test named after it, and a
 //! twin test that runs on real PostgreSQL.
 
+mod catalog_lock;
 pub mod checkpoint;
 pub mod data_dir;
 pub mod guard;

@@ -4,6 +4,7 @@
 //! Defines faults, their targets, operator actions, the guarantees that hold under a plan, its text
 //! format, and the seeded generator. Nothing here executes a plan.
 
+mod catalog_locks;
 mod cutover;
 mod degraded;
 mod display;

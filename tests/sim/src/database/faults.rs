@@ -95,6 +95,7 @@ impl Machine {
                 }
                 FaultKind::LongQuery { .. } => server.set_long_query(now, true),
                 FaultKind::LockTable { .. } if is_writable => server.lock_table(now),
+                FaultKind::LockCatalog { .. } if is_writable => server.set_catalog_lock(now, true),
                 FaultKind::BulkLoad { mib, .. } if is_writable => {
                     for _ in 0..(mib << 20) / BULK_RECORD_BYTES {
                         server.write_bulk_record(now, BULK_RECORD_BYTES);
@@ -151,6 +152,9 @@ impl Machine {
             let ended = inner.faults.kinds.remove(&number);
             if let Some(FaultKind::LongQuery { .. }) = ended {
                 inner.host.server.set_long_query(now, false);
+            }
+            if let Some(FaultKind::LockCatalog { .. }) = ended {
+                inner.host.server.set_catalog_lock(now, false);
             }
             if let Some(FaultKind::FailingReload { to, .. }) = ended {
                 let member = target_member(Some(to));

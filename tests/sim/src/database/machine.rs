@@ -81,6 +81,8 @@ pub(super) struct MachineState {
     waiting: BTreeMap<Ticket, oneshot::Sender<RequestOutcome>>,
     /// Waiters to notify when a session ends.
     pub sessions: BTreeMap<Pid, Arc<Notify>>,
+    /// Whether the agent has logged in to the running server, so that it needs no further login.
+    pub has_agent_session: bool,
     /// Next wake-up time of the machine's task.
     next_wake: Option<BootTime>,
     powered: bool,
@@ -131,6 +133,7 @@ impl Machine {
             tickets: 0,
             waiting: BTreeMap::new(),
             sessions: BTreeMap::new(),
+            has_agent_session: false,
             next_wake: None,
             powered: true,
             work: 0,
@@ -376,16 +379,20 @@ impl Machine {
         Rt::sleep(Duration::from_micros(micros)).await;
     }
 
-    /// Runs a statement on an open session with the local server.
+    /// Runs a statement on the agent's session with the local server.
     pub(super) async fn sql<T>(
         &self,
         act: impl FnOnce(&mut Server, BootTime) -> Result<T, ServerError>,
     ) -> Result<T, Error> {
         self.lag(STATEMENT_US).await;
         let result = self.with(|inner, now| {
-            if inner.host.server.stopped().all {
+            let server = &inner.host.server;
+            if server.stopped().all || server.blocks_logins() && !inner.has_agent_session {
                 return Err(ServerError::Unresponsive);
             }
+            inner.has_agent_session = server.run().is_some_and(|run| {
+                matches!(run.phase, ServerPhase::Standby | ServerPhase::Primary)
+            });
             act(&mut inner.host.server, now)
         });
         match result {

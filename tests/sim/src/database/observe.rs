@@ -24,7 +24,13 @@ use crate::raft::AsyncRuntime as _;
 impl SimDatabase {
     pub(super) async fn observe(&self) -> Result<ServerStatus, Error> {
         self.running()?;
+        if let Some(status) = self.status_without_sql() {
+            return Ok(status);
+        }
+        let now = self.machine.now();
+        self.memory().unanswered_since.get_or_insert(now);
         let status = self.machine.sql(|server, _| Ok(server.status())).await?;
+        self.memory().unanswered_since = None;
         let status = match status {
             Ok(status) => status,
             Err(ServerError::Starting | ServerError::ShuttingDown) => {
@@ -72,15 +78,13 @@ impl SimDatabase {
                 let flushed = |server: &Server| {
                     server.status().ok().filter(|s| !s.in_recovery).map(|s| s.flushed)
                 };
-                self.probe_connection(timeout, |stopped| stopped.all, flushed).await
+                self.probe_connection(timeout, |server| server.stopped().all, flushed).await
             }
             HealthProbe::New => {
-                self.probe_connection(
-                    timeout,
-                    |stopped| stopped.all || stopped.postmaster,
-                    |_| None,
-                )
-                .await
+                let is_unresponsive = |server: &Server| {
+                    server.stopped().all || server.stopped().postmaster || server.blocks_logins()
+                };
+                self.probe_connection(timeout, is_unresponsive, |_| None).await
             }
             HealthProbe::Write => self.probe_write(timeout).await,
         }
@@ -89,11 +93,11 @@ impl SimDatabase {
     async fn probe_connection(
         &self,
         timeout: Duration,
-        is_unresponsive: impl Fn(quorate_world::pg::StoppedProcesses) -> bool,
+        is_unresponsive: impl Fn(&Server) -> bool,
         flushed: impl Fn(&Server) -> Option<Lsn>,
     ) -> HealthProbeResult {
         self.machine.lag((100, 1_000)).await;
-        let responds = |server: &Server, _| (!is_unresponsive(server.stopped())).then_some(());
+        let responds = |server: &Server, _| (!is_unresponsive(server)).then_some(());
         if self.machine.until(timeout, responds).await.is_none() {
             return HealthProbeResult::TimedOut;
         }

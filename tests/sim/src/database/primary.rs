@@ -21,10 +21,7 @@ impl SimDatabase {
         if self.machine.fails_promotion() {
             return Err(Error::Failed("could not create file \"promote\"".to_owned()));
         }
-        let mut server = SimSession(&self.machine);
-        let lineage =
-            promote::promote::<Rt, _>(&self, &mut server, epoch, sync, promote::Access::Sql)
-                .await?;
+        let lineage = promote::promote_despite_lock(self, epoch, sync).await?;
         self.machine.trace(|| format!("promoted in epoch {epoch}"));
         let mut memory = self.memory();
         (memory.following, memory.connected_settings) = (None, None);

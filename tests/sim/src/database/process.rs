@@ -172,6 +172,7 @@ impl SimDatabase {
         }
         {
             let mut memory = self.memory();
+            memory.only_sealed = following.is_none();
             memory.following = following;
             memory.installed = Some(settings);
         }
@@ -187,6 +188,7 @@ impl SimDatabase {
                 bytes
             }));
             inner.out_of_space = false;
+            inner.has_agent_session = false;
             inner.files.ran = true;
             let started = inner.host.start(now, id.clone(), started_us);
             if started.is_ok() {

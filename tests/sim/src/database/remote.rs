@@ -127,7 +127,7 @@ fn build_response(
 ) -> Result<RemoteResponse, ServerError> {
     let server = &mut inner.host.server;
     let stopped = server.stopped();
-    if stopped.all || stopped.postmaster {
+    if stopped.all || stopped.postmaster || server.blocks_logins() {
         // Each query opens a new connection.
         return Err(ServerError::Unresponsive);
     }

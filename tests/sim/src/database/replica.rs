@@ -89,8 +89,17 @@ impl SimDatabase {
         self.running()?;
         self.reject_foreign_timeline(duty)?;
         let settings = self.settings(&ConfiguredRole::Standby(duty, true));
-        self.reconfigure(&settings).await?;
-        self.await_role(&settings).await?;
+        let is_locked = {
+            let mut memory = self.memory();
+            memory.only_sealed = false;
+            memory.last_seal.take().is_some_and(|seal| seal.is_locked)
+        };
+        if is_locked {
+            self.reconfigure_without_sql(&settings).await?;
+        } else {
+            self.reconfigure(&settings).await?;
+            self.await_role(&settings).await?;
+        }
         self.record_followed_epoch(duty);
         let steady_settings = self.settings(&ConfiguredRole::Standby(duty, false));
         let mut memory = self.memory();

@@ -8,6 +8,7 @@ use quorate_world::pg::{DataDir, TimelineHistory};
 use quorate_world::schedule::TriggerEvent;
 
 use super::SimDatabase;
+use super::catalog_lock::LastSeal;
 use super::step_driver::SimSession;
 use crate::Rt;
 
@@ -49,7 +50,12 @@ impl SimDatabase {
         self.running()?;
         self.memory().connected_settings = None;
         let mut server = SimSession(&self.machine);
-        let position = steps::seal::seal::<Rt, _>(&self, &mut server, promise).await?;
+        let sealed = steps::seal::seal::<Rt, _>(&self, &mut server, promise).await;
+        let only_sealed = self.memory().only_sealed;
+        let is_locked = sealed.is_err() && only_sealed && self.is_locked_without_receiver();
+        let position = if is_locked { self.seal_without_sql().await? } else { sealed? };
+        let last_seal = LastSeal { timeline: position.wal_epoch.timeline(), is_locked };
+        self.memory().last_seal = Some(last_seal);
         self.memory().following = None;
         self.machine
             .step(TriggerEvent::Sealed, format!("sealed for epoch {promise} at {}", position.lsn));

@@ -246,6 +246,7 @@ impl steps::Server for SimSession<'_> {
     }
 
     async fn terminate_all_connections(&mut self) -> Result<()> {
+        self.0.lock().has_agent_session = false;
         let terminated = self.0.signal(|server, now| {
             let run = server.run().ok_or(ServerError::NotRunning)?;
             let pids: Vec<Pid> = run.sessions.keys().chain(run.senders.keys()).copied().collect();
@@ -339,13 +340,23 @@ impl<'a> steps::Driver for &'a SimDatabase {
     }
 
     async fn ping_postmaster(&self) -> bool {
-        self.effective_settings().await.is_ok()
+        let (is_locked, stopped) = {
+            let inner = self.machine.lock();
+            (inner.host.server.blocks_logins(), inner.host.server.stopped())
+        };
+        match is_locked {
+            // A ping does not log in.
+            true => !stopped.all && !stopped.postmaster,
+            false => self.effective_settings().await.is_ok(),
+        }
     }
 
     async fn effective_settings(&self) -> Result<EffectiveSettings> {
-        let status = self.machine.sql(|server, _| match server.stopped().postmaster {
-            true => Err(ServerError::Unresponsive),
-            false => server.status(),
+        let status = self.machine.sql(|server, _| {
+            match server.stopped().postmaster || server.blocks_logins() {
+                true => Err(ServerError::Unresponsive),
+                false => server.status(),
+            }
         });
         let SimStatus { synchronous, read_only, epoch, .. } = status.await?;
         Ok(EffectiveSettings { names: synchronous, held: Some(read_only), epoch: Some(epoch) })

@@ -136,6 +136,7 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         | FaultKind::SlowReplay { node, .. }
         | FaultKind::LongQuery { node }
         | FaultKind::LockTable { node }
+        | FaultKind::LockCatalog { node }
         | FaultKind::BulkLoad { node, .. }
         | FaultKind::StuckReplay { node } => vec![node],
     }

@@ -37,6 +37,7 @@ mod profile {
         failsafe_fast: "--profile failsafe --fast" [1, 4, 8],
         early_fast: "--profile early --fast" [1, 4, 8],
         replay_fast: "--profile replay --fast" [1, 5, 10],
+        locks_fast: "--profile locks --fast" [1, 3, 9],
         witnesses_fast: "--profile witnesses --fast" [1, 4, 8],
     }
 }

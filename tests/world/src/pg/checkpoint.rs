@@ -134,6 +134,8 @@ impl RunningServer<'_> {
                 let shutdown = kind == CheckpointKind::Shutdown;
                 if shutdown {
                     self.dir.control.state = DbState::ShuttingDown;
+                } else if self.run.has_catalog_lock {
+                    self.append(RecordKind::CatalogLock);
                 } else {
                     self.append(RecordKind::Message);
                 }

@@ -112,6 +112,8 @@ impl Pages {
             RecordKind::BackupEnd { .. }
             | RecordKind::Message
             | RecordKind::ExclusiveLock
+            | RecordKind::CatalogLock
+            | RecordKind::CatalogUnlock
             | RecordKind::Bulk { .. } => {}
         }
     }

@@ -21,6 +21,9 @@ impl Server {
     /// # Errors
     /// The server is not running or is not accepting connections.
     pub fn connect(&mut self, now: BootTime, name: &str) -> Result<Pid> {
+        if self.blocks_logins() {
+            return Err(ServerError::Unresponsive);
+        }
         self.with_running(now, |live| live.open_session(name))
             .unwrap_or(Err(ServerError::NotRunning))
     }
@@ -328,9 +331,9 @@ impl Server {
     /// Accepts an incoming replication connection. If nothing listens, the machine refuses it.
     ///
     /// # Errors
-    /// Nothing listens, or the postmaster does not respond.
+    /// Nothing listens, or the login gets no response.
     pub fn accept(&mut self, now: BootTime, conn: ConnId, hello: &ReplicationHello) -> Result<()> {
-        if self.stopped.all || self.stopped.postmaster {
+        if self.stopped.all || self.stopped.postmaster || self.blocks_logins() {
             return Err(ServerError::Unresponsive);
         }
         if !self.run.as_ref().is_some_and(|r| r.postmaster.alive) {

@@ -101,6 +101,8 @@ pub struct ServerProcesses {
     pub pages: Pages,
     /// Rows of commits that wait for standbys and are not yet visible to other sessions.
     pub invisible_rows: BTreeMap<Xid, Vec<u64>>,
+    /// Whether a transaction of a primary, or the startup process, keeps the catalog locked.
+    pub(super) has_catalog_lock: bool,
     /// The startup process and its shared recovery state; `None` on a primary.
     pub startup: Option<StartupProcess>,
     /// Whether the startup process has exited after the postmaster died. The remaining processes
@@ -439,6 +441,7 @@ impl Server {
             wal,
             pages: Pages::default(),
             invisible_rows: BTreeMap::new(),
+            has_catalog_lock: false,
             startup: None,
             startup_exited: false,
             receiver: None,

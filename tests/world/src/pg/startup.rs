@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
+use super::catalog_lock;
 use super::checkpoint::CheckpointKind;
 use super::data_dir::DbState;
 use super::replay_wait::ReplayWait;
@@ -222,6 +223,7 @@ impl RunningServer<'_> {
     /// Makes this server the writer of WAL, continuing after `last`.
     fn begin_writing_wal(&mut self, last: Option<WalRecord>, timeline: Timeline, end: Lsn) {
         self.dir.wal.truncate(timeline, end);
+        self.run.has_catalog_lock = false;
         let wal = &mut self.run.wal;
         wal.timeline = timeline;
         wal.last = last;
@@ -288,6 +290,8 @@ impl RunningServer<'_> {
                 }
                 startup.replay_timeline = new;
             }
+            self.run.has_catalog_lock =
+                catalog_lock::is_held_after(self.run.has_catalog_lock, startup.last, record.kind);
             startup.replay = record.end;
             startup.last = Some(record);
             startup.is_reply_due |= record.kind == RecordKind::Message;

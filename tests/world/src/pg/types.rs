@@ -155,7 +155,7 @@ pub enum RequestOutcome {
 pub enum ServerError {
     #[error("connection refused")]
     NotRunning,
-    /// The processes that would respond are suspended, so no response ever arrives.
+    /// The processes that would respond are suspended or wait for a lock, so no response arrives.
     #[error("no answer")]
     Unresponsive,
     /// The server is starting or has not reached consistency.

@@ -50,6 +50,10 @@ pub enum RecordKind {
     Message,
     /// An `ACCESS EXCLUSIVE` lock on the table, which replay must take too.
     ExclusiveLock,
+    /// An `ACCESS EXCLUSIVE` lock on `pg_authid`. Every checkpoint logs it again while it is held.
+    CatalogLock,
+    /// The end of the transaction that has locked the catalog.
+    CatalogUnlock,
     /// Filler WAL of the given size.
     Bulk {
         bytes: u64,
@@ -66,6 +70,7 @@ impl RecordKind {
             }
             RecordKind::Checkpoint { .. } => 120,
             RecordKind::EndOfRecovery { .. } | RecordKind::ExclusiveLock => 48,
+            RecordKind::CatalogLock | RecordKind::CatalogUnlock => 48,
             RecordKind::Message => 56,
             RecordKind::Bulk { bytes } => bytes.max(32).next_multiple_of(8),
         }
@@ -84,6 +89,8 @@ impl RecordKind {
             RecordKind::Message => [8, 0, 0],
             RecordKind::Bulk { bytes } => [9, bytes, 0],
             RecordKind::ExclusiveLock => [10, 0, 0],
+            RecordKind::CatalogLock => [11, 0, 0],
+            RecordKind::CatalogUnlock => [12, 0, 0],
         }
     }
 }

@@ -192,6 +192,7 @@ impl fmt::Display for FaultKind {
             }
             FaultKind::LongQuery { node } => write!(f, "a long query runs on {node}"),
             FaultKind::LockTable { node } => write!(f, "{node} locks the table"),
+            FaultKind::LockCatalog { node } => write!(f, "{node} keeps a catalog locked"),
             FaultKind::BulkLoad { node, mib } => write!(f, "{node} writes {mib} MiB of WAL"),
             FaultKind::DropLargePackets { links, mtu } => {
                 write!(f, "{links}: messages above {mtu} bytes are lost")

@@ -196,6 +196,9 @@ pub enum FaultKind {
     LongQuery { node: NodeSelector },
     /// A primary locks the table exclusively, which conflicts with long queries on its standbys.
     LockTable { node: NodeSelector },
+    /// A transaction on a primary keeps a catalog locked, which blocks all logins on its standbys.
+    /// Lasting. If the primary is lost first, the lock outlasts the fault.
+    LockCatalog { node: NodeSelector },
     /// A primary writes this much WAL at once.
     BulkLoad { node: NodeSelector, mib: u64 },
 }

@@ -86,6 +86,8 @@ pub enum Profile {
     Replay,
     /// The cluster follows a source, and is promoted and demoted, with faults at each step.
     Cutover,
+    /// Catalog locks that block all logins on the standbys, beside other faults.
+    Locks,
 }
 
 impl Profile {
@@ -121,6 +123,7 @@ impl Profile {
         ("overload", Profile::Overload),
         ("replay", Profile::Replay),
         ("cutover", Profile::Cutover),
+        ("locks", Profile::Locks),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -155,7 +158,7 @@ impl Profile {
             Profile::Calm => &[Operator],
             Profile::Degraded | Profile::Replay | Profile::Maintenance | Profile::Zones => &[],
             Profile::Witnesses | Profile::Timing | Profile::Upgrade | Profile::Overload => &[],
-            Profile::Cutover => &[],
+            Profile::Cutover | Profile::Locks => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
             Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenarios],
@@ -215,26 +218,16 @@ pub fn generate_with(seed: u64, profile: Profile, options: OptionSet) -> FaultPl
 
 /// Generates a plan that has failsafe or early failover only if its faults are aimed at them.
 pub(super) fn base_plan(seed: u64, profile: Profile) -> FaultPlan {
-    if profile == Profile::Maintenance {
-        return super::maintenance::plan(seed);
-    }
-    if profile == Profile::Replay {
-        return super::replay::plan(seed);
-    }
-    if profile == Profile::Zones {
-        return super::zones::plan(seed);
-    }
-    if profile == Profile::Upgrade {
-        return super::upgrade::plan(seed);
-    }
-    if profile == Profile::Cutover {
-        return super::cutover::plan(seed);
-    }
-    if profile == Profile::Overload {
-        return super::overload::plan(seed);
-    }
-    if profile == Profile::Timing {
-        return super::timing::plan(seed);
+    match profile {
+        Profile::Maintenance => return super::maintenance::plan(seed),
+        Profile::Replay => return super::replay::plan(seed),
+        Profile::Locks => return super::catalog_locks::plan(seed),
+        Profile::Zones => return super::zones::plan(seed),
+        Profile::Upgrade => return super::upgrade::plan(seed),
+        Profile::Cutover => return super::cutover::plan(seed),
+        Profile::Overload => return super::overload::plan(seed),
+        Profile::Timing => return super::timing::plan(seed),
+        _ => {}
     }
     let mut rng = Rng::new(seed, 1);
     if profile == Profile::Witnesses {

@@ -125,6 +125,7 @@ conformance! {
         recovery_conflict_postpones_change_of_upstream,
         recovery_conflict_postpones_promotion,
         conflicting_query_is_canceled_after_standby_delay,
+        catalog_lock_blocks_logins_until_promotion,
     }
     standbys {
         standby_without_upstream_receives_no_wal,

@@ -177,6 +177,8 @@ pub trait Servers {
     fn set_long_query(&mut self, name: Name, running: bool);
     /// Locks the table exclusively for a moment on a primary.
     fn lock_table(&mut self, name: Name);
+    /// Locks `pg_authid` on a primary, in a transaction that stays open, and flushes that record.
+    fn lock_catalog(&mut self, name: Name);
     /// Checks whether the startup process waits for a lock.
     fn replay_awaits_lock(&mut self, name: Name) -> bool;
     /// Sets `max_standby_streaming_delay` and reloads.

@@ -233,6 +233,10 @@ impl Servers for SimulatedServers {
         self.with_server(name, Server::lock_table);
     }
 
+    fn lock_catalog(&mut self, name: Name) {
+        self.with_server(name, |server, now| server.set_catalog_lock(now, true));
+    }
+
     fn replay_awaits_lock(&mut self, name: Name) -> bool {
         self.status(name).startup_wait_event() == Some(("Lock", "relation"))
     }

@@ -209,6 +209,15 @@ impl Servers for RealServers {
         self.query(name, "BEGIN; LOCK TABLE t; COMMIT").unwrap();
     }
 
+    fn lock_catalog(&mut self, name: Name) {
+        // The admin session must log in and fill its caches before the lock is taken.
+        self.emit_wal(name);
+        let write = self.prepare(name, 0, CommitMode::Local);
+        let session = self.writes[write.0].1.session();
+        session.query(&self.runtime, "BEGIN; LOCK pg_authid").unwrap();
+        self.emit_wal(name);
+    }
+
     fn replay_awaits_lock(&mut self, name: Name) -> bool {
         let sql = "SELECT wait_event_type || '/' || wait_event FROM pg_stat_activity \
                    WHERE backend_type = 'startup'";

@@ -61,3 +61,28 @@ pub fn conflicting_query_is_canceled_after_standby_delay(s: &mut impl ServersExt
     s.put("a", 2);
     s.await_replay("a", "b");
 }
+
+/// A replayed lock outlasts its primary. A promotion releases it, and the other standbys follow
+/// after a checkpoint of the new primary (`StandbyReleaseOldLocks`).
+pub fn catalog_lock_blocks_logins_until_promotion(s: &mut impl ServersExt) {
+    s.create_cluster(&["b", "c"]);
+    s.put("a", 1);
+    for standby in ["b", "c"] {
+        s.await_replay("a", standby);
+    }
+    s.lock_catalog("a");
+    // These queries show that open sessions continue.
+    for standby in ["b", "c"] {
+        s.await_replay("a", standby);
+    }
+    s.kill("a");
+    assert!(!s.can_connect("b"));
+    s.request_promotion("b");
+    s.await_that("the new primary accepts logins", |s| s.can_connect("b") && !s.in_recovery("b"));
+    s.kill("c");
+    s.follow("c", Some("b"));
+    s.launch("c");
+    s.checkpoint("b");
+    s.await_that("the standby accepts logins", |s| s.can_connect("c"));
+    s.await_rows("c", &[1]);
+}
