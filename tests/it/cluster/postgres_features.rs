@@ -3,15 +3,17 @@
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use quorate_harness::{
-    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser,
-    until,
+    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, poll_until, postgres_program,
+    superuser, until, write_file,
 };
 use quorate_postgres::process::os_user::OsUser;
+
+use super::readiness::Installation;
 
 async fn connect(node: &Node, database: &str) -> Conn {
     let mut config = superuser(node);
@@ -236,32 +238,72 @@ async fn restart_in_place_keeps_unlogged_tables() {
     await_output(&cluster, &dry_run, &["public.cart"]).await;
 }
 
+/// Stands in for `postgres`, and suspends itself if it is to restore unlogged tables. The real
+/// program must be back in its place before this one is resumed.
+const SUSPENDING_SERVER: &str = r#"#!/bin/sh
+case "$*" in *recovery_end_command*) kill -STOP $$; exec "$0" "$@" ;; esac
+exec "$0.real" "$@"
+"#;
+
+/// Configures a hook that holds up each promotion while the returned file exists. The hook appends
+/// to that file once it waits.
+fn install_holding_hook(cluster: &Cluster, dir: &Path) -> PathBuf {
+    let (hook, hold) = (dir.join("hook"), dir.join("hold"));
+    std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");
+    let script = "test -e $hold && echo >> $hold; while test -e $hold; do sleep 0.05; done";
+    write_file(&hook, &format!("#!/bin/sh\nhold={}\n{script}\n", hold.display()), 0o755);
+    for node in &cluster.nodes {
+        let config = std::fs::read_to_string(node.config()).expect("read the configuration");
+        let hooks = format!(
+            "before_promotion = \"{}\"\nbefore_promotion_timeout_ms = 20000",
+            hook.display()
+        );
+        write_file(&node.config(), &format!("{config}\n[member.hooks]\n{hooks}\n"), 0o644);
+    }
+    hold
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: make test-slow"]
 async fn a_slow_restart_in_place_keeps_unlogged_tables() {
-    let cluster = Cluster::start("unlogged_slow_restart", &Options::default()).await;
+    let options = Options::default();
+    let cluster = Cluster::prepare("unlogged_slow_restart", &options);
+    let installations: Vec<_> =
+        cluster.nodes.iter().map(|node| Installation::link(&cluster, node)).collect();
+    let hook_dir = tempfile::tempdir_in("/tmp").expect("create a temporary directory");
+    let hold = install_holding_hook(&cluster, hook_dir.path());
+    cluster.bring_up(&options).await;
     cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     connect(primary, "postgres").await.must("CREATE UNLOGGED TABLE cart AS SELECT 1").await;
     await_output(&cluster, &["restart", "--rolling", "--dry-run"], &["public.cart"]).await;
-    let old = primary.tree().init;
-    let delay_start = async {
-        let postmaster = loop {
-            let new = primary.find_tree().filter(|tree| tree.init != old);
-            let mut processes = new.iter().flat_map(|tree| tree.processes());
-            if let Some(process) = processes.find(|process| process.inner_pid() == Some(2)) {
-                break process;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        };
-        postmaster.freeze().await;
-        // Longer than the operation's deadline.
-        tokio::time::sleep(Duration::from_secs(70)).await;
-        postmaster.thaw();
-    };
-    let restart = ["restart", "--in-place", &primary.member, "--yes", "--no-wait"];
-    let delay_start = tokio::time::timeout(HEAL_TIMEOUT + Duration::from_secs(70), delay_start);
-    tokio::join!(cluster.must(&restart), delay_start).1.expect("the server starts");
+
+    eprintln!("-- the start takes longer than the operation's deadline");
+    let server = &installations[primary.index].server;
+    let real = server.with_extension("real");
+    std::fs::rename(server, &real).expect("rename");
+    write_file(server, SUSPENDING_SERVER, 0o755);
+    write_file(&hold, "", 0o666);
+    cluster.must(&["restart", "--in-place", &primary.member, "--yes", "--no-wait"]).await;
+    let postmaster = poll_until("the new postmaster is suspended", HEAL_TIMEOUT, || {
+        primary.find_tree()?.find_by_inner_pid(2).filter(|process| process.state() == Some('T'))
+    })
+    .await;
+    std::fs::rename(&real, server).expect("rename");
+    tokio::time::sleep(Duration::from_secs(70)).await;
+    postmaster.thaw();
+
+    eprintln!("-- a login times out during the promotion");
+    let is_held = || (std::fs::metadata(&hold).ok()?.len() > 0).then_some(());
+    poll_until("the promotion waits for the hook", HEAL_TIMEOUT, is_held).await;
+    postmaster.freeze().await;
+    std::fs::remove_file(&hold).expect("release the hook");
+    poll_until("the agent notices the delay", HEAL_TIMEOUT, || {
+        assert!(postmaster.is_alive(), "PostgreSQL was killed");
+        primary.daemon_log().contains("retrying the promotion").then_some(())
+    })
+    .await;
+    postmaster.thaw();
     cluster.wait_healthy().await;
     assert_eq!(cluster.primary().await.member, primary.member);
     assert_eq!(connect(primary, "postgres").await.must("SELECT count(*) FROM cart").await, "1");

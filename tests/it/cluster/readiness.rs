@@ -93,13 +93,13 @@ async fn the_expected_failover_time_names_the_query_that_blocks_replay() {
 
 /// A per-node PostgreSQL installation: symlinks to the machine's, except for the files that tests
 /// replace.
-struct Installation {
-    server: PathBuf,
+pub(super) struct Installation {
+    pub(super) server: PathBuf,
     libdir: PathBuf,
 }
 
 impl Installation {
-    fn link(cluster: &Cluster, node: &Node) -> Installation {
+    pub(super) fn link(cluster: &Cluster, node: &Node) -> Installation {
         let original = postgres_program("postgres").canonicalize().expect("postgres");
         let prefix = original.ancestors().nth(2).expect("a prefix");
         let root = cluster.dir().join(format!("pg-{}", node.name));

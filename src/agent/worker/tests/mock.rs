@@ -29,6 +29,8 @@ type Outcome<T> = std::result::Result<T, Error>;
 pub(super) struct MockState {
     pub(super) sealed: Outcome<SealedWalEnd>,
     pub(super) promoted: Lineage,
+    /// The error of the next promotion only.
+    pub(super) promotion_error: Option<Error>,
     pub(super) disk: &'static str,
     record: Option<MemberRecord>,
     pub(super) out_of_space: bool,
@@ -102,7 +104,8 @@ impl ProcessControl for MockDatabase {
 
 impl PrimaryRole for MockDatabase {
     async fn promote(&self, _: Epoch, _: &SyncConfig, _: &ClusterSpec) -> Outcome<Lineage> {
-        Ok(self.lock().promoted.clone())
+        let mut state = self.lock();
+        state.promotion_error.take().map_or_else(|| Ok(state.promoted.clone()), Err)
     }
     stub_methods! {
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
@@ -178,6 +181,7 @@ impl Harness {
         let state = MockState {
             sealed: Ok(position),
             promoted: Lineage::root(Epoch(1)),
+            promotion_error: None,
             disk: "old",
             record: None,
             out_of_space: false,

@@ -1,4 +1,4 @@
-//! Tests that a promotion keeps all the WAL for which the member was chosen.
+//! Tests that a promotion keeps all the WAL for which the member was chosen, and its unlogged tables.
 
 use std::time::Duration;
 
@@ -36,6 +36,24 @@ async fn a_timeline_that_forks_before_the_sealed_lsn_is_not_reported() {
         let outcome = worker.promote(EPOCH, &sync, state).await;
         assert_eq!(outcome.is_ok(), is_complete, "fork at {fork}: {outcome:?}");
         assert_eq!(harness.shared.lock().postmaster.lineage.is_some(), is_complete);
+    }
+}
+
+#[tokio::test]
+async fn a_promotion_that_restores_unlogged_tables_is_retried_after_a_timeout() {
+    let timeout = Error::TimedOut { what: "a statement".to_owned(), seconds: 2 };
+    let failure = Error::Failed("a test".to_owned());
+    for (error, has_rows, is_promoted) in
+        [(&timeout, true, true), (&timeout, false, false), (&failure, true, false)]
+    {
+        let (harness, mut worker) = holder(100).await;
+        let mut state = harness.bench.state().clone();
+        state.epoch = EPOCH;
+        let sync = SyncConfig { epoch: EPOCH, ..state.current_sync().unwrap().clone() };
+        harness.shared.lock().epoch_memory.unlogged_epoch = has_rows.then_some(Epoch(2));
+        harness.database.lock().promotion_error = Some(error.clone());
+        let outcome = worker.promote(EPOCH, &sync, &state).await;
+        assert_eq!(outcome.is_ok(), is_promoted, "{error}, {has_rows}: {outcome:?}");
     }
 }
 
