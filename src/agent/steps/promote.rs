@@ -264,7 +264,13 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
             Access::Signals { .. } => server.terminate_all_connections().await?,
         }
         server.request_promotion(access).await?;
-        while server.is_in_recovery().await? {
+        loop {
+            match server.is_in_recovery().await {
+                Ok(false) => break,
+                // Another attempt would fail on the history file that PostgreSQL may have written.
+                Ok(true) | Err(driver::Error::TimedOut { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
             RT::sleep(PROMOTE_POLL_INTERVAL).await;
         }
     }

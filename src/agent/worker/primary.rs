@@ -8,6 +8,7 @@ use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::logical_slots::{consumer_check, wal_gap};
 use quorate_domain::member::promotion::{announced_lineage, can_restart_later};
 use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::plan::PROMOTION_DEADLINE;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterState;
@@ -15,6 +16,7 @@ use quorate_domain::state::observation::ConfirmedSync;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Epoch, MemberName};
+use tracing::warn;
 
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error, RunRole};
@@ -23,6 +25,7 @@ use crate::problem_topic;
 /// Maximum time for which the previous primary puts off its restart while its successor is
 /// promoted.
 const RESTART_DELAY_MAX: Duration = Duration::from_millis(300);
+const PROMOTION_RETRY_DELAY: Duration = Duration::from_millis(200);
 const COMMIT_WAIT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
@@ -101,8 +104,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         state: &ClusterState,
     ) -> Result<(), Error> {
         // Check the lease again right before promoting, because time may have passed.
-        let lease = self.shared.lock().postmaster.lease;
-        if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
+        if !self.has_lease(epoch) {
             return Err(Error::Failed("the lease expired before the promotion".to_owned()));
         }
         let announced = self.running.announced_lineage.take();
@@ -112,8 +114,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let adopted = state.adopted.as_ref().map(|adopted| adopted.base);
         let followed = state.source.as_ref().and_then(|source| source.promoted_from);
         self.shared.database.set_imported_epoch(adopted.max(state.restored_after).max(followed));
-        let work = self.shared.database.promote(epoch, sync, &state.spec);
         let deadline = state.promotion_deadline(self.shared.lock().epoch_memory.unlogged_epoch);
+        // Only unlogged tables extend the deadline.
+        let work = self.promote_server(epoch, sync, state, deadline > PROMOTION_DEADLINE);
         let lineage = self.with_timeout("promotion", deadline, work).await?;
         self.check_fork(&lineage)?;
         // After a restart of the agent, only the cluster's state has the announcement.
@@ -133,6 +136,33 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         });
         self.shared.set_problem(problem_topic::PROMOTION, None);
         self.persist_run_state(role).await
+    }
+
+    /// Promotes PostgreSQL. A failure kills it and thereby empties its unlogged tables, so a server
+    /// that has any is given further attempts if it is merely slow. The caller must apply a timeout.
+    async fn promote_server(
+        &self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        state: &ClusterState,
+        has_unlogged_rows: bool,
+    ) -> Result<Lineage, Error> {
+        loop {
+            let error = match self.shared.database.promote(epoch, sync, &state.spec).await {
+                Err(e @ (Error::TimedOut { .. } | Error::NotReady(_))) if has_unlogged_rows => e,
+                outcome => return outcome,
+            };
+            RT::sleep(PROMOTION_RETRY_DELAY).await;
+            if !self.has_lease(epoch) || *self.stop.borrow() {
+                return Err(error);
+            }
+            warn!(%epoch, %error, "retrying the promotion to keep the unlogged tables");
+        }
+    }
+
+    fn has_lease(&self, epoch: Epoch) -> bool {
+        let lease = self.shared.lock().postmaster.lease;
+        lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now()))
     }
 
     /// Fails if the new timeline lacks WAL that the member had when it accepted the grant.
@@ -219,8 +249,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.restore_upgraded_slots(epoch, state).await?;
         self.skip_lost_wal(state).await?;
         self.await_consumers(state, false).await?;
-        let lease = self.shared.lock().postmaster.lease;
-        if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
+        if !self.has_lease(epoch) {
             return Err(Error::Failed("the lease expired before writes were enabled".to_owned()));
         }
         let work = self.shared.database.open_writes(epoch, sync, &state.spec);
