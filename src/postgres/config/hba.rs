@@ -342,6 +342,27 @@ mod tests {
     }
 
     #[test]
+    fn a_password_rule_keeps_exactly_the_certificate_options() {
+        for options in [
+            "clientcert=verify-ca,map=m",
+            "map=m, clientcert=verify-ca",
+            "\"clientcert=verify-ca\"",
+        ] {
+            let rule = require_password(&format!("hostssl all all all ident {options}"), "r");
+            assert!(
+                rule.unwrap().ends_with(" r all scram-sha-256 clientcert=verify-ca\n"),
+                "{options}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_expression_for_other_users_admits_no_internal_role() {
+        assert_eq!(require_password("host all /^app_ all trust", "r"), None);
+        assert!(require_password("host all /^app_,/^quo all trust", "r").is_some());
+    }
+
+    #[test]
     fn generated_rules_come_first() {
         let text = render(&rules(&["host all all 10.0.0.0/8 md5"])).unwrap();
         let lines: Vec<_> = text.lines().skip(1).collect();
