@@ -12,6 +12,7 @@ use quorate_domain::spec::hba_order::rule_parts;
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
 use crate::data_dir::adopt::DEFAULT_RULES;
+use crate::data_dir::adopt::passwordless_rules::may_match_internal_role;
 
 /// The `pg_ident.conf` map of the OS users that log in as the superuser without a password.
 const SUPERUSER_IDENT_MAP: &str = "quorate_superuser";
@@ -201,18 +202,24 @@ fn require_password(rule: &str, roles: &str) -> Option<String> {
     if !["trust", "ident", "peer"].contains(&method.as_str()) {
         return None;
     }
-    let is_wildcard =
-        |user: &hba::Token| user.text.starts_with(b"/") || user.text == b"all" && !user.is_quoted;
-    if !hba::tokenize(rule.as_bytes()).get(2)?.iter().any(is_wildcard) {
+    let is_wildcard = |user: &hba::Token| match user.text.strip_prefix(b"/") {
+        Some(expression) => may_match_internal_role(expression),
+        None => user.text == b"all" && !user.is_quoted,
+    };
+    let tokens = hba::tokenize(rule.as_bytes());
+    if !tokens.get(2)?.iter().any(is_wildcard) {
         return None;
     }
     let mut fields = hba::split_fields(rule)?;
-    let options = fields.split_off(fields.iter().rposition(|field| *field == method)?);
+    fields.truncate(fields.iter().rposition(|field| *field == method)?);
     // The extra database marks the rule as generated.
     fields[1] = format!("{},{COLLATION_MISMATCH_DATABASE}", fields[1]);
     roles.clone_into(&mut fields[2]);
     fields.push("scram-sha-256".to_owned());
-    fields.extend(options.into_iter().filter(|option| option.starts_with("client")));
+    // One field can list several options, and PostgreSQL rejects `map` for this method.
+    let options = tokens[fields.len()..].iter().flatten();
+    let kept = options.filter(|option| option.text.starts_with(b"client"));
+    fields.extend(kept.map(|option| String::from_utf8_lossy(&option.text).into_owned()));
     Some(fields.join(" ") + "\n")
 }
 

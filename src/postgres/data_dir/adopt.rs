@@ -28,7 +28,7 @@ use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
 mod auth_files;
 mod parameters;
-mod passwordless_rules;
+pub(crate) mod passwordless_rules;
 pub mod remote;
 pub mod running_server;
 mod saved_config;

@@ -168,7 +168,7 @@ fn is_keyword(token: &Token, word: &str) -> bool {
 
 /// Only an expression that is anchored to another literal prefix, such as `^app_`, is known not to
 /// match.
-fn may_match_internal_role(expression: &[u8]) -> bool {
+pub(crate) fn may_match_internal_role(expression: &[u8]) -> bool {
     let Some(rest) = expression.strip_prefix(b"^") else { return true };
     let mut length = rest.iter().take_while(|c| c.is_ascii_alphanumeric() || **c == b'_').count();
     // A quantifier can make the last character optional. A comment, `(?#...)`, can precede one.
