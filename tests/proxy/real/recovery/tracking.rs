@@ -141,6 +141,10 @@ async fn a_statement_with_other_result_types_is_not_restored() {
     // PostgreSQL rejects both statements from now on, with 0A000.
     let alter = "ALTER TABLE t ALTER k TYPE real";
     failover.admin.batch_execute(alter).await.expect(alter);
+    // A replacement must fail even if no text is an invalid boolean.
+    let cast = "CREATE FUNCTION is_on(text) RETURNS bool LANGUAGE sql \
+        AS $$ SELECT $1 IN ('t', 'true', 'on') $$; CREATE CAST (text AS bool) WITH FUNCTION is_on(text)";
+    failover.admin.batch_execute(cast).await.expect(cast);
     let (current, statement) = prepare().await;
     flush_wal(&failover.admin).await;
     until_replayed(&failover.old, &failover.new).await;
