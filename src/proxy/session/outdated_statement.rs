@@ -21,9 +21,10 @@ const MARKER: &str = "quorate_proxy: the result types of this statement have cha
 /// rejects it if `sql` cannot be a `WITH` query.
 pub(super) fn replacement(sql: &str) -> String {
     let sql = sql.trim_end_matches(|c: char| c == ';' || c.is_ascii_whitespace());
+    // A cast would not do, because a database can define its own.
     format!(
         "{PREFIX}{sql}\n) SELECT * FROM quorate_proxy_outdated \
-         WHERE '{MARKER}'::pg_catalog.text::pg_catalog.bool"
+         WHERE pg_catalog.boolin('{MARKER}')"
     )
 }
 
