@@ -43,17 +43,25 @@ async fn a_timeline_that_forks_before_the_sealed_lsn_is_not_reported() {
 async fn a_promotion_that_restores_unlogged_tables_is_retried_after_a_timeout() {
     let timeout = Error::TimedOut { what: "a statement".to_owned(), seconds: 2 };
     let failure = Error::Failed("a test".to_owned());
-    for (error, has_rows, is_promoted) in
-        [(&timeout, true, true), (&timeout, false, false), (&failure, true, false)]
-    {
+    let lost = Error::NotReady("connection lost".to_owned());
+    for (error, has_rows, has_exited, is_promoted) in [
+        (&timeout, true, false, true),
+        (&timeout, false, false, false),
+        (&failure, true, false, false),
+        (&lost, true, false, true),
+        (&lost, true, true, false),
+    ] {
         let (harness, mut worker) = holder(100).await;
         let mut state = harness.bench.state().clone();
         state.epoch = EPOCH;
         let sync = SyncConfig { epoch: EPOCH, ..state.current_sync().unwrap().clone() };
         harness.shared.lock().epoch_memory.unlogged_epoch = has_rows.then_some(Epoch(2));
         harness.database.lock().promotion_error = Some(error.clone());
+        if has_exited {
+            harness.database.exit();
+        }
         let outcome = worker.promote(EPOCH, &sync, &state).await;
-        assert_eq!(outcome.is_ok(), is_promoted, "{error}, {has_rows}: {outcome:?}");
+        assert_eq!(outcome.is_ok(), is_promoted, "{error}, {has_rows}, {has_exited}: {outcome:?}");
     }
 }
 
