@@ -153,7 +153,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 outcome => return outcome,
             };
             RT::sleep(PROMOTION_RETRY_DELAY).await;
-            if !self.has_lease(epoch) || *self.stop.borrow() {
+            // The lease outlasts both an exit of PostgreSQL and the closing of the epoch.
+            if !self.has_lease(epoch) || self.is_superseded() {
                 return Err(error);
             }
             warn!(%epoch, %error, "retrying the promotion to keep the unlogged tables");
