@@ -20,6 +20,10 @@ use super::harness::*;
 
 const CREATE: &str = "CREATE UNLOGGED TABLE public.u (id serial PRIMARY KEY, at point)";
 const INSERT: &str = "INSERT INTO public.u (at) SELECT point(n, n) FROM generate_series(1, 1000) n";
+/// Makes `pg_promote` take effect at once, but return only after the agent's statement timeout.
+const DELAY_PG_PROMOTE: &str = "ALTER FUNCTION pg_promote RENAME TO real_promote; \
+    CREATE FUNCTION pg_catalog.pg_promote(bool) RETURNS bool LANGUAGE sql SECURITY DEFINER \
+    AS 'SELECT real_promote($1); SELECT true FROM pg_sleep(3)'";
 
 async fn run(member: &DriverMember, sql: &str) {
     member.session().query(sql).await.unwrap_or_else(|e| panic!("{sql}: {e}"));
@@ -85,7 +89,8 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     assert_eq!(fs::metadata(&table).unwrap().ino(), inode, "the table was copied");
     assert_eq!(fs::read_to_string(prewarm).unwrap(), "<<0000000001>>\n0,1664,1262,0,0\n");
 
-    eprintln!("-- restoring the files takes longer than an ordinary promotion may");
+    eprintln!("-- pg_promote times out, and the restore outlasts an ordinary promotion");
+    run(&a, DELAY_PG_PROMOTE).await;
     stop(&a).await;
     let guard = a.start_sealed(4).await;
     a.seal(4).await;
@@ -95,6 +100,7 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     a.db.promote(Epoch(4), &sync_config(4, &[]), &spec()).await.unwrap();
     a.promote_and_open(&guard, 4, &sync_config(4, &[])).await;
     assert_rows(&a, 2000).await;
+    run(&a, "DROP FUNCTION pg_promote; ALTER FUNCTION real_promote RENAME TO pg_promote").await;
 
     eprintln!(
         "-- a start that has timed out has saved the files, which the next one must not repeat"
