@@ -236,6 +236,31 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(
     }
 }
 
+/// Requests the promotion and waits for it. The caller must apply a timeout. A statement that times
+/// out is repeated here, because a new attempt would fail on the history file that PostgreSQL writes
+/// before recovery ends.
+async fn end_recovery<RT: Runtime, S: Server>(server: &mut S, access: Access) -> Result<()> {
+    let mut is_requested = false;
+    loop {
+        if !is_requested {
+            let request = server.request_promotion(access).await;
+            match request {
+                Ok(()) => is_requested = true,
+                Err(driver::Error::TimedOut { .. }) => {}
+                // An earlier request may have just ended recovery.
+                Err(_) if matches!(server.is_in_recovery().await, Ok(false)) => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+        match server.is_in_recovery().await {
+            Ok(false) => return Ok(()),
+            Ok(true) | Err(driver::Error::TimedOut { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        RT::sleep(PROMOTE_POLL_INTERVAL).await;
+    }
+}
+
 /// Promotes the sealed standby to exactly the timeline of `epoch`. The call can be repeated.
 /// Returns the timeline history. Terminates all sessions older than the promotion except the
 /// agent's. The caller must apply a timeout.
@@ -263,16 +288,7 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
             Access::Sql => _ = server.terminate_clients(None).await?,
             Access::Signals { .. } => server.terminate_all_connections().await?,
         }
-        server.request_promotion(access).await?;
-        loop {
-            match server.is_in_recovery().await {
-                Ok(false) => break,
-                // Another attempt would fail on the history file that PostgreSQL may have written.
-                Ok(true) | Err(driver::Error::TimedOut { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-            RT::sleep(PROMOTE_POLL_INTERVAL).await;
-        }
+        end_recovery::<RT, _>(server, access).await?;
     }
     let found = server.current_timeline().await?;
     let wanted = if without(Mutant::TimelineNotEpoch) { found } else { epoch.timeline() };
