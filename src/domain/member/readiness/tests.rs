@@ -32,6 +32,13 @@ fn replaced(mut report: MemberReport) -> MemberReport {
     report
 }
 
+fn full(mut report: MemberReport) -> MemberReport {
+    let total_bytes = 1 << 40;
+    report.disks.data =
+        Some(DiskSpace { free_bytes: 0, total_bytes, inodes: None, wal_segment_bytes: None });
+    report
+}
+
 /// Builds a test cluster with synchronous standbys `ANY 1 (b, c)` whose primary has crashed.
 fn crashed() -> (Bench, TestLeader) {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
@@ -113,19 +120,25 @@ fn a_healthy_standby_catches_up_before_it_is_promoted() {
     assert_eq!(bench.state().catch_up, None);
 }
 
-#[test]
-fn the_next_standby_catches_up_if_the_first_does_not() {
-    let (mut bench, mut leader) = healthy_cluster("a b c d", 1);
+/// Fails over from `a`, where `b` has the most WAL and the `defect`, and no catch-up succeeds.
+/// Returns the first three decisions. A standby that `restarts` has no seal after its attempt.
+fn failed_catch_ups(defect: fn(MemberReport) -> MemberReport, restarts: bool) -> Vec<String> {
+    let (mut bench, mut leader) = healthy_cluster("a b c d e", 2);
     leader.observed.level = FeatureLevel::THIRD;
     leader.receive("a", ended_report("a", 2, true));
     bench.ok(leader.plan(&bench).proposal.unwrap());
-    let mut turns = Vec::new();
+    let mut decisions = Vec::new();
     for _ in 0..3 {
-        report_sealed(&bench, &mut leader, 900, 500);
-        leader.receive("b", replaced(sealed_report(&sealed_at(&bench, "b", 900))));
+        leader.receive("b", defect(sealed_report(&sealed_at(&bench, "b", 900))));
+        leader.receive("c", sealed_report(&sealed_at(&bench, "c", 500)));
         leader.receive("d", sealed_report(&sealed_at(&bench, "d", 400)));
+        leader.receive("e", defect(sealed_report(&sealed_at(&bench, "e", 900))));
+        if let Some(order) = bench.state().catch_up.as_ref().filter(|_| restarts) {
+            let name = order.member.as_str();
+            leader.receive(name, report(name, MemberCondition::Down));
+        }
         let change = leader.plan(&bench).proposal.unwrap();
-        turns.push(match &change {
+        decisions.push(match &change {
             Change::CatchUp(order) => format!("{} catches up", order.member),
             _ => grantee(Some(change.clone())),
         });
@@ -133,7 +146,19 @@ fn the_next_standby_catches_up_if_the_first_does_not() {
         leader.plan(&bench);
         leader.advance_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
     }
-    assert_eq!(turns, ["c catches up", "d catches up", "b"]);
+    decisions
+}
+
+#[test]
+fn each_standby_gets_one_attempt_to_catch_up() {
+    for restarts in [false, true] {
+        assert_eq!(failed_catch_ups(replaced, restarts), ["c catches up", "d catches up", "b"]);
+    }
+}
+
+#[test]
+fn standbys_keep_trying_to_catch_up_from_a_full_disk() {
+    assert_eq!(failed_catch_ups(full, true), ["c catches up", "d catches up", "c catches up"]);
 }
 
 #[test]
@@ -173,15 +198,6 @@ fn diverged_or_unrecorded_wal_is_not_caught_up() {
 fn a_full_disk_with_the_most_wal_does_not_block_the_failover() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     leader.observed.level = FeatureLevel::THIRD;
-    let full = |mut report: MemberReport| {
-        report.disks.data = Some(DiskSpace {
-            free_bytes: 0,
-            total_bytes: 1 << 40,
-            inodes: None,
-            wal_segment_bytes: None,
-        });
-        report
-    };
     leader.advance_ms(5_000);
     leader.receive("b", full(standby("b", 2, 900))).receive("c", standby("c", 2, 500));
     bench.ok(leader.plan(&bench).proposal.unwrap());
