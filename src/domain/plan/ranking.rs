@@ -214,17 +214,18 @@ impl PlanPass<'_> {
             .sort_by_key(|s| (self.handicap(&s.member), !must_catch_up(s), Reverse(s.wal_end())));
         // Only a member that cannot be promoted at all justifies the loss of its commits.
         let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
-        // Each candidate gets one attempt to reach this end of WAL, in their order.
-        let tried =
-            catch_up::current(self.state).filter(|o| o.source.wal_end() >= longest.wal_end());
-        let last_tried = tried.and_then(|o| candidates.iter().position(|s| s.member == o.member));
-        for (rank, next) in candidates.into_iter().enumerate() {
+        // Each candidate gets one attempt to reach this end of WAL. The attempts are remembered,
+        // because seals and handicaps change from one attempt to the next.
+        let has_tried = |s: &SealedState| {
+            self.observed.catch_up_attempts.get(&s.member) >= Some(&longest.wal_end())
+        };
+        for next in &candidates {
             let witnesses: Vec<SealedState> =
                 sealed.iter().filter(|s| s.wal_end() <= next.wal_end()).cloned().collect();
             let direct = grant(&witnesses).ok();
             let lossless = proof == GrantProof::Quorum && !self.may_lack_last_commit(next);
             if (direct.is_none() || !lossless)
-                && last_tried.is_none_or(|last| rank > last)
+                && !has_tried(next)
                 && let Some(order) = self.catch_up_order(next, longest)
             {
                 return Ok(CandidateSelection::CatchUp(order));
@@ -234,7 +235,14 @@ impl PlanPass<'_> {
                 return Ok(selection);
             }
         }
-        Err(CandidateRefusal::NoCandidate { epoch: self.state.epoch.next() })
+        // Nobody can be promoted without a catch-up. The last standby keeps trying on its own, so
+        // another gets a second attempt only while that one is no candidate.
+        let is_trying = |order: &CatchUp| candidates.iter().any(|s| s.member == order.member);
+        let retry = candidates.iter().find_map(|next| self.catch_up_order(next, longest));
+        retry
+            .filter(|_| !catch_up::current(self.state).is_some_and(is_trying))
+            .map(CandidateSelection::CatchUp)
+            .ok_or(CandidateRefusal::NoCandidate { epoch: self.state.epoch.next() })
     }
 
     /// Whether a failover may order a standby to fetch missing WAL from another: the feature level

@@ -608,6 +608,9 @@ pub struct Observations {
     /// The current order for a standby to fetch missing WAL from another member during a failover,
     /// and when this leader first saw it.
     pub catch_up_seen: Option<(CatchUp, BootTime)>,
+    /// The standbys that this leader has seen ordered to catch up in the current failover, and the
+    /// end of WAL that each was to reach.
+    pub catch_up_attempts: BTreeMap<MemberName, (Epoch, Lsn)>,
     /// When this leader last saw an automatic restart of each member in progress.
     pub restarted: BTreeMap<MemberName, BootTime>,
     /// Highest epoch and LSN that a primary has reported directly to this leader.
@@ -809,9 +812,7 @@ impl Observations {
         if state.active_primary().is_some() {
             self.failed_promotions.retain(|_, at| now.since(*at) < FAILED_PROMOTION_TTL);
         }
-        if self.catch_up_seen.as_ref().map(|(order, _)| order) != state.catch_up.as_ref() {
-            self.catch_up_seen = state.catch_up.clone().map(|order| (order, now));
-        }
+        self.observe_catch_up(state.catch_up.as_ref(), now);
         let is_automatic = |by: &str| [AUTOMATIC_RESTART, SLOT_RESTART].contains(&by);
         for (member, _) in state.jobs.iter().filter(|(_, job)| is_automatic(&job.by)) {
             self.restarted.insert(member.clone(), now);
@@ -830,5 +831,17 @@ impl Observations {
             (Some(op), _) => Some((op.id, now)),
             (None, _) => None,
         };
+    }
+
+    fn observe_catch_up(&mut self, order: Option<&CatchUp>, now: BootTime) {
+        let seen = self.catch_up_seen.as_ref().map(|(order, _)| order);
+        if seen == order {
+            return;
+        }
+        if seen.map(|order| order.epoch) != order.map(|order| order.epoch) {
+            self.catch_up_attempts.clear();
+        }
+        self.catch_up_attempts.extend(order.map(|o| (o.member.clone(), o.source.wal_end())));
+        self.catch_up_seen = order.map(|order| (order.clone(), now));
     }
 }
