@@ -162,6 +162,33 @@ fn standbys_keep_trying_to_catch_up_from_a_full_disk() {
 }
 
 #[test]
+fn a_standby_catches_up_from_another_full_disk_if_its_source_is_lost() {
+    let (mut bench, mut leader) = healthy_cluster("a b c d", 2);
+    leader.observed.level = FeatureLevel::THIRD;
+    leader.receive("a", ended_report("a", 2, true));
+    bench.ok(leader.plan(&bench).proposal.unwrap());
+    let mut lost = None;
+    for _ in 0..2 {
+        leader.receive("c", sealed_report(&sealed_at(&bench, "c", 500)));
+        for name in ["b", "d"] {
+            let latest = match lost == Some(m(name)) {
+                true => report(name, MemberCondition::Down),
+                false => full(sealed_report(&sealed_at(&bench, name, 900))),
+            };
+            leader.receive(name, latest);
+        }
+        let plan = leader.plan(&bench);
+        let Some(Change::CatchUp(order)) = &plan.proposal else { panic!("{plan:?}") };
+        assert_eq!(order.member, m("c"));
+        assert_ne!(Some(&order.source.member), lost.as_ref());
+        lost = Some(order.source.member.clone());
+        bench.ok(Change::CatchUp(order.clone()));
+        leader.plan(&bench);
+        leader.advance_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
+    }
+}
+
+#[test]
 fn failed_replication_check_counts_against_the_unreachable_peer() {
     let subject = ReadinessCheck::Replication(m("b")).subject();
     let alarm = |text| Alarm::with_subject(AlarmCode::ReadinessCheck, subject.clone(), text);
