@@ -236,8 +236,14 @@ impl PlanPass<'_> {
             }
         }
         // Nobody can be promoted without a catch-up. The last standby keeps trying on its own, so
-        // another gets a second attempt only while that one is no candidate.
-        let is_trying = |order: &CatchUp| candidates.iter().any(|s| s.member == order.member);
+        // there is a new order only while that one is no candidate or has lost its source.
+        let is_trying = |order: &CatchUp| {
+            let CatchUp { member, source, .. } = order;
+            let seal =
+                self.current_seal(&source.member).or_else(|| self.early_seal(&source.member));
+            candidates.iter().any(|s| s.member == *member)
+                && seal.is_some_and(|s| s.wal_end() >= source.wal_end())
+        };
         let retry = candidates.iter().find_map(|next| self.catch_up_order(next, longest));
         retry
             .filter(|_| !catch_up::current(self.state).is_some_and(is_trying))
