@@ -26,6 +26,9 @@ pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that a failover waits for a standby that is making progress fetching missing WAL
 /// from another member.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of orders to fetch the same WAL that a standby gets, if the failover would
+/// otherwise lose commits or have nobody to promote.
+const CATCH_UP_ATTEMPTS_MAX: usize = 3;
 
 /// How long the first grant after a cutover waits for the other members' seals.
 const CUTOVER_SEAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -214,18 +217,14 @@ impl PlanPass<'_> {
             .sort_by_key(|s| (self.handicap(&s.member), !must_catch_up(s), Reverse(s.wal_end())));
         // Only a member that cannot be promoted at all justifies the loss of its commits.
         let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
-        // Each candidate gets one attempt to reach this end of WAL. The attempts are remembered,
-        // because seals and handicaps change from one attempt to the next.
-        let has_tried = |s: &SealedState| {
-            self.observed.catch_up_attempts.get(&s.member) >= Some(&longest.wal_end())
-        };
-        for next in &candidates {
+        let is_full = !self.has_space(&longest.member);
+        for next in candidates {
             let witnesses: Vec<SealedState> =
                 sealed.iter().filter(|s| s.wal_end() <= next.wal_end()).cloned().collect();
             let direct = grant(&witnesses).ok();
             let lossless = proof == GrantProof::Quorum && !self.may_lack_last_commit(next);
             if (direct.is_none() || !lossless)
-                && !has_tried(next)
+                && self.may_catch_up(next, longest, is_full || hopeless && direct.is_some())
                 && let Some(order) = self.catch_up_order(next, longest)
             {
                 return Ok(CandidateSelection::CatchUp(order));
@@ -235,20 +234,26 @@ impl PlanPass<'_> {
                 return Ok(selection);
             }
         }
-        // Nobody can be promoted without a catch-up. The last standby keeps trying on its own, so
-        // there is a new order only while that one is no candidate or has lost its source.
-        let is_trying = |order: &CatchUp| {
-            let CatchUp { member, source, .. } = order;
-            let seal =
-                self.current_seal(&source.member).or_else(|| self.early_seal(&source.member));
-            candidates.iter().any(|s| s.member == *member)
-                && seal.is_some_and(|s| s.wal_end() >= source.wal_end())
-        };
-        let retry = candidates.iter().find_map(|next| self.catch_up_order(next, longest));
-        retry
-            .filter(|_| !catch_up::current(self.state).is_some_and(is_trying))
-            .map(CandidateSelection::CatchUp)
-            .ok_or(CandidateRefusal::NoCandidate { epoch: self.state.epoch.next() })
+        Err(CandidateRefusal::NoCandidate { epoch: self.state.epoch.next() })
+    }
+
+    /// Whether `behind` gets an order to fetch the WAL of `source`. It gets one attempt, and a few
+    /// more if `is_needed`, once the previous order no longer has it try.
+    fn may_catch_up(&self, behind: &SealedState, source: &SealedState, is_needed: bool) -> bool {
+        let is_trying = catch_up::current(self.state).is_some_and(|order| {
+            let from = &order.source.member;
+            let seal = self.current_seal(from).or_else(|| self.early_seal(from));
+            order.member == behind.member
+                && seal.is_some_and(|seal| seal.wal_end() >= order.source.wal_end())
+        });
+        let attempts = self.observed.catch_up_attempts.iter();
+        match attempts
+            .filter(|(name, end)| *name == behind.member && *end >= source.wal_end())
+            .count()
+        {
+            0 => true,
+            count => is_needed && !is_trying && count < CATCH_UP_ATTEMPTS_MAX,
+        }
     }
 
     /// Whether a failover may order a standby to fetch missing WAL from another: the feature level

@@ -608,9 +608,9 @@ pub struct Observations {
     /// The current order for a standby to fetch missing WAL from another member during a failover,
     /// and when this leader first saw it.
     pub catch_up_seen: Option<(CatchUp, BootTime)>,
-    /// The standbys that this leader has seen ordered to catch up in the current failover, and the
-    /// end of WAL that each was to reach.
-    pub catch_up_attempts: BTreeMap<MemberName, (Epoch, Lsn)>,
+    /// The standby and the source's end of WAL in each such order of the current failover. Seals
+    /// do not tell who has tried, because a failed attempt can restart the standby.
+    pub catch_up_attempts: Vec<(MemberName, (Epoch, Lsn))>,
     /// When this leader last saw an automatic restart of each member in progress.
     pub restarted: BTreeMap<MemberName, BootTime>,
     /// Highest epoch and LSN that a primary has reported directly to this leader.

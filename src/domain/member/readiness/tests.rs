@@ -121,14 +121,14 @@ fn a_healthy_standby_catches_up_before_it_is_promoted() {
 }
 
 /// Fails over from `a`, where `b` has the most WAL and the `defect`, and no catch-up succeeds.
-/// Returns the first three decisions. A standby that `restarts` has no seal after its attempt.
+/// Returns the planner's decisions. A standby that `restarts` has no seal after its attempt.
 fn failed_catch_ups(defect: fn(MemberReport) -> MemberReport, restarts: bool) -> Vec<String> {
     let (mut bench, mut leader) = healthy_cluster("a b c d e", 2);
     leader.observed.level = FeatureLevel::THIRD;
     leader.receive("a", ended_report("a", 2, true));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     let mut decisions = Vec::new();
-    for _ in 0..3 {
+    while bench.state().epoch == Epoch(2) && decisions.len() < 10 {
         leader.receive("b", defect(sealed_report(&sealed_at(&bench, "b", 900))));
         leader.receive("c", sealed_report(&sealed_at(&bench, "c", 500)));
         leader.receive("d", sealed_report(&sealed_at(&bench, "d", 400)));
@@ -137,7 +137,7 @@ fn failed_catch_ups(defect: fn(MemberReport) -> MemberReport, restarts: bool) ->
             let name = order.member.as_str();
             leader.receive(name, report(name, MemberCondition::Down));
         }
-        let change = leader.plan(&bench).proposal.unwrap();
+        let Some(change) = leader.plan(&bench).proposal else { break };
         decisions.push(match &change {
             Change::CatchUp(order) => format!("{} catches up", order.member),
             _ => grantee(Some(change.clone())),
@@ -157,8 +157,8 @@ fn each_standby_gets_one_attempt_to_catch_up() {
 }
 
 #[test]
-fn standbys_keep_trying_to_catch_up_from_a_full_disk() {
-    assert_eq!(failed_catch_ups(full, true), ["c catches up", "d catches up", "c catches up"]);
+fn standbys_get_three_attempts_to_catch_up_from_a_full_disk() {
+    assert_eq!(failed_catch_ups(full, true), ["c catches up", "d catches up"].repeat(3));
 }
 
 #[test]
