@@ -55,6 +55,40 @@ async fn assert_rows(member: &DriverMember, expected: u64) {
     }
 }
 
+/// Makes the next restore create the returned file, and wait until it is removed.
+fn pause_restore(member: &DriverMember) -> PathBuf {
+    let script = saved_dir(member).join("restore.pending");
+    let pause = ": >restoring; while test -e restoring; do sleep 0.05; done";
+    fs::write(&script, format!("{pause}\n{}", fs::read_to_string(&script).unwrap())).unwrap();
+    member.settings.layout.pgdata.join("restoring")
+}
+
+/// Terminates the backend that requests the promotion, and lets the restore continue only once
+/// another attempt waits for it.
+async fn promote_with_lost_connection(member: &DriverMember, epoch: u64) {
+    let guard = member.start_sealed(epoch).await;
+    member.seal(epoch).await;
+    member.arm(&guard).await;
+    let (marker, config, spec) = (pause_restore(member), sync_config(epoch, &[]), spec());
+    let terminate = async {
+        eventually("the script runs", || async { marker.exists().then_some(()) }).await;
+        let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                   WHERE wait_event = 'PgSleep'";
+        run(member, sql).await;
+    };
+    tokio::join!(member.db.promote(Epoch(epoch), &config, &spec), terminate).0.unwrap_err();
+    let is_waiting = format!(
+        "EXISTS (SELECT FROM pg_stat_activity \
+         WHERE query = 'SELECT pg_is_in_recovery() AS yes' AND backend_start > '{}')",
+        value(member, "now()").await
+    );
+    let resume = async {
+        member.wait_until(&is_waiting).await;
+        fs::remove_file(&marker).unwrap();
+    };
+    tokio::join!(member.promote_and_open(&guard, epoch, &config), resume);
+}
+
 fn saved_dir(member: &DriverMember) -> PathBuf {
     member.settings.layout.pgdata.join("base/pgsql_tmp.quorate-unlogged")
 }
@@ -89,16 +123,10 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     assert_eq!(fs::metadata(&table).unwrap().ino(), inode, "the table was copied");
     assert_eq!(fs::read_to_string(prewarm).unwrap(), "<<0000000001>>\n0,1664,1262,0,0\n");
 
-    eprintln!("-- pg_promote times out, and the restore outlasts an ordinary promotion");
+    eprintln!("-- the connection is lost during the restore");
     run(&a, DELAY_PG_PROMOTE).await;
     stop(&a).await;
-    let guard = a.start_sealed(4).await;
-    a.seal(4).await;
-    let script = saved_dir(&a).join("restore.pending");
-    fs::write(&script, format!("sleep 6\n{}", fs::read_to_string(&script).unwrap())).unwrap();
-    a.arm(&guard).await;
-    a.db.promote(Epoch(4), &sync_config(4, &[]), &spec()).await.unwrap();
-    a.promote_and_open(&guard, 4, &sync_config(4, &[])).await;
+    Box::pin(promote_with_lost_connection(&a, 4)).await;
     assert_rows(&a, 2000).await;
     run(&a, "DROP FUNCTION pg_promote; ALTER FUNCTION real_promote RENAME TO pg_promote").await;
 
@@ -151,10 +179,7 @@ async fn no_client_reads_an_unlogged_index_while_its_file_is_moved_back() {
     stop(&a).await;
     let guard = a.start_sealed(3).await;
     a.seal(3).await;
-    let script = saved_dir(&a).join("restore.pending");
-    let pause = ": >restoring; while test -e restoring; do sleep 0.05; done";
-    fs::write(&script, format!("{pause}\n{}", fs::read_to_string(&script).unwrap())).unwrap();
-    let marker = a.settings.layout.pgdata.join("restoring");
+    let marker = pause_restore(&a);
     let superuser = LocalTarget { fallback: Default::default(), ..a.session().target().clone() };
     let prewarm = async || {
         let mut session = SqlSession::new(superuser.clone(), TEST_TIMEOUT);

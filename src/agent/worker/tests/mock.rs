@@ -29,8 +29,10 @@ type Outcome<T> = std::result::Result<T, Error>;
 pub(super) struct MockState {
     pub(super) sealed: Outcome<SealedWalEnd>,
     pub(super) promoted: Lineage,
-    /// The error of the next promotion only.
-    pub(super) promotion_error: Option<Error>,
+    /// The errors of the next promotions.
+    pub(super) promotion_errors: Vec<Error>,
+    /// The error of the next write of the run state.
+    pub(super) run_state_error: Option<Error>,
     pub(super) disk: &'static str,
     record: Option<MemberRecord>,
     pub(super) out_of_space: bool,
@@ -70,8 +72,10 @@ impl DataStorage for MockDatabase {
     async fn data_location(&self) -> Outcome<(VolumeIdentity, bool)> {
         Ok((volume(self.lock().disk), true))
     }
+    async fn save_run(&self, _: &RunState) -> Outcome<()> {
+        self.lock().run_state_error.take().map_or(Ok(()), Err)
+    }
     stub_methods! {
-        fn save_run(&RunState) -> () { () }
         fn inspect() -> DataDirState { DataDirState::Present { system_id: SYSTEM } }
         fn initialize(&ClusterSpec) -> SystemId { SYSTEM }
         fn scan_disks() -> DiskUsage { ample_space() }
@@ -105,7 +109,7 @@ impl ProcessControl for MockDatabase {
 impl PrimaryRole for MockDatabase {
     async fn promote(&self, _: Epoch, _: &SyncConfig, _: &ClusterSpec) -> Outcome<Lineage> {
         let mut state = self.lock();
-        state.promotion_error.take().map_or_else(|| Ok(state.promoted.clone()), Err)
+        state.promotion_errors.pop().map_or_else(|| Ok(state.promoted.clone()), Err)
     }
     stub_methods! {
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
@@ -181,7 +185,8 @@ impl Harness {
         let state = MockState {
             sealed: Ok(position),
             promoted: Lineage::root(Epoch(1)),
-            promotion_error: None,
+            promotion_errors: Vec::new(),
+            run_state_error: None,
             disk: "old",
             record: None,
             out_of_space: false,

@@ -40,28 +40,34 @@ async fn a_timeline_that_forks_before_the_sealed_lsn_is_not_reported() {
 }
 
 #[tokio::test]
-async fn a_promotion_that_restores_unlogged_tables_is_retried_after_a_timeout() {
+async fn a_promotion_that_restores_unlogged_tables_is_retried() {
     let timeout = Error::TimedOut { what: "a statement".to_owned(), seconds: 2 };
     let failure = Error::Failed("a test".to_owned());
     let lost = Error::NotReady("connection lost".to_owned());
-    for (error, has_rows, has_exited, is_promoted) in [
-        (&timeout, true, false, true),
-        (&timeout, false, false, false),
-        (&failure, true, false, false),
-        (&lost, true, false, true),
-        (&lost, true, true, false),
+    // With a count of 0, the write of the run state fails instead.
+    for (error, count, has_rows, has_exited, is_promoted) in [
+        (&timeout, 1, true, false, true),
+        (&timeout, 1, false, false, false),
+        (&timeout, 0, true, false, true),
+        (&timeout, 0, false, false, false),
+        (&failure, 1, true, false, true),
+        (&failure, 100, true, false, false),
+        (&lost, 1, true, false, true),
+        (&lost, 1, true, true, false),
     ] {
         let (harness, mut worker) = holder(100).await;
         let mut state = harness.bench.state().clone();
         state.epoch = EPOCH;
         let sync = SyncConfig { epoch: EPOCH, ..state.current_sync().unwrap().clone() };
         harness.shared.lock().epoch_memory.unlogged_epoch = has_rows.then_some(Epoch(2));
-        harness.database.lock().promotion_error = Some(error.clone());
+        harness.database.lock().promotion_errors = vec![error.clone(); count];
+        harness.database.lock().run_state_error = (count == 0).then(|| error.clone());
         if has_exited {
             harness.database.exit();
         }
         let outcome = worker.promote(EPOCH, &sync, &state).await;
-        assert_eq!(outcome.is_ok(), is_promoted, "{error}, {has_rows}, {has_exited}: {outcome:?}");
+        let case = format!("{error}, {count}, {has_rows}, {has_exited}");
+        assert_eq!(outcome.is_ok(), is_promoted, "{case}: {outcome:?}");
     }
 }
 
