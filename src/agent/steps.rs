@@ -141,7 +141,12 @@ pub trait Server: Send {
 
     // ---- timeline history ----
 
-    /// Ensures that a standby on timeline `own` gets timeline ID `wanted` when it is promoted.
+    /// Checks whether a promotion of this server has written the history file of `timeline`.
+    /// Recovery can take long to end after that.
+    fn is_promoting_to(&mut self, timeline: Timeline) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Ensures that a standby on timeline `own` gets timeline ID `wanted` when it is promoted. Fails
+    /// if `wanted` has a history file.
     fn fill_history_gap(
         &mut self,
         own: Timeline,

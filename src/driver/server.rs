@@ -13,6 +13,7 @@ use quorate_domain::state::ClusterSpec;
 use quorate_host::clock::boot_now;
 use quorate_postgres::config::conf::SEALED_RETRY_MS;
 use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::process::pending_logins::LoginScope;
 use quorate_postgres::process::wal_receiver;
@@ -177,6 +178,17 @@ impl steps::Server for PgServer<'_> {
         if let Some(database) = self.database {
             Box::pin(database.await_listeners(self.session)).await;
         }
+    }
+
+    async fn is_promoting_to(&mut self, timeline: Timeline) -> Result<bool> {
+        let history = self.layout.wal_dir().join(timeline_history::file_name(timeline));
+        let signal = self.layout.pgdata.join("standby.signal");
+        // Every server starts with the signal file. A promotion removes it before it writes the
+        // history file, whereas a standby that has fetched that file keeps it.
+        let check = move || -> std::result::Result<bool, files::Error> {
+            Ok(files::exists(&history)? && !files::exists(&signal)?)
+        };
+        blocking(check).await?.map_err(error::file)
     }
 
     async fn fill_history_gap(

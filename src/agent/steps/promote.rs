@@ -174,7 +174,7 @@ pub async fn promote<RT: Runtime, D: Driver>(
     );
     let lineage = match first_of(vec![Box::pin(promotion), Box::pin(stall.map(Err))]).await {
         Ok(lineage) => lineage,
-        Err(e @ Error::WrongTimeline { .. }) => {
+        Err(e @ (Error::WrongTimeline { .. } | Error::AlreadyPrimary { .. })) => {
             // Two timelines could get this ID, so this one must never become visible.
             error!(error = %e, "PostgreSQL was promoted to an unexpected timeline; killing it");
             driver.kill().await?;
@@ -236,24 +236,12 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(
     }
 }
 
-/// Requests the promotion and waits for it. The caller must apply a timeout. A statement that times
-/// out is repeated here, because a new attempt would fail on the history file that PostgreSQL writes
-/// before recovery ends.
-async fn end_recovery<RT: Runtime, S: Server>(server: &mut S, access: Access) -> Result<()> {
-    let mut is_requested = false;
+/// Waits for a requested promotion. The caller must apply a timeout.
+async fn await_end_of_recovery<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     loop {
-        if !is_requested {
-            let request = server.request_promotion(access).await;
-            match request {
-                Ok(()) => is_requested = true,
-                Err(driver::Error::TimedOut { .. }) => {}
-                // An earlier request may have just ended recovery.
-                Err(_) if matches!(server.is_in_recovery().await, Ok(false)) => return Ok(()),
-                Err(error) => return Err(error),
-            }
-        }
         match server.is_in_recovery().await {
             Ok(false) => return Ok(()),
+            // The startup process's progress decides when to abort, not one slow statement.
             Ok(true) | Err(driver::Error::TimedOut { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -261,9 +249,9 @@ async fn end_recovery<RT: Runtime, S: Server>(server: &mut S, access: Access) ->
     }
 }
 
-/// Promotes the sealed standby to exactly the timeline of `epoch`. The call can be repeated.
-/// Returns the timeline history. Terminates all sessions older than the promotion except the
-/// agent's. The caller must apply a timeout.
+/// Promotes the sealed standby to exactly the timeline of `epoch`. The call can be repeated, even
+/// while an earlier one is still taking effect. Returns the timeline history. Terminates all sessions
+/// older than the promotion except the agent's. The caller must apply a timeout.
 pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     server: &mut S,
     epoch: Epoch,
@@ -281,14 +269,19 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
         Access::Signals { timeline } => Some(timeline),
     };
     if let Some(own) = standby_timeline {
-        if !without(Mutant::TimelineNotEpoch) {
-            server.fill_history_gap(own, epoch.timeline(), access).await?;
+        // No promotion is requested if the history file exists. If that file is another server's,
+        // this one therefore stays a standby.
+        if !server.is_promoting_to(epoch.timeline()).await? {
+            if !without(Mutant::TimelineNotEpoch) {
+                server.fill_history_gap(own, epoch.timeline(), access).await?;
+            }
+            match access {
+                Access::Sql => _ = server.terminate_clients(None).await?,
+                Access::Signals { .. } => server.terminate_all_connections().await?,
+            }
+            server.request_promotion(access).await?;
         }
-        match access {
-            Access::Sql => _ = server.terminate_clients(None).await?,
-            Access::Signals { .. } => server.terminate_all_connections().await?,
-        }
-        end_recovery::<RT, _>(server, access).await?;
+        await_end_of_recovery::<RT, _>(server).await?;
     }
     let found = server.current_timeline().await?;
     let wanted = if without(Mutant::TimelineNotEpoch) { found } else { epoch.timeline() };

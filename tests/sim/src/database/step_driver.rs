@@ -276,6 +276,10 @@ impl steps::Server for SimSession<'_> {
         self.0.emit_wal_record().await
     }
 
+    async fn is_promoting_to(&mut self, timeline: Timeline) -> Result<bool> {
+        Ok(self.0.lock().host.server.is_promoting_to(timeline))
+    }
+
     async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline, _: Access) -> Result<()> {
         self.0.write_disk(true).await?;
         self.0.with(|inner, _| match inner.host.server.dir_mut() {

@@ -3,12 +3,13 @@
 //! Each call immediately applies all effects that take no time. The rest becomes due later. See
 //! [`Server::next_due`].
 
-use quorate_types::{BootTime, Lsn};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::data_dir::Slot;
 use super::replication_protocol::{ReplicationHello, ReplicationMessage};
 use super::server::{Server, ServerPhase};
 use super::settings::{Settings, SynchronousCommit};
+use super::startup::PromotionState;
 use super::types::{ConnId, Pid, ServerError, Ticket};
 use crate::check::RowSet;
 
@@ -164,6 +165,15 @@ impl Server {
     pub fn signal_promotion(&mut self, now: BootTime, ticket: Option<Ticket>) -> Result<()> {
         self.with_running(now, |live| live.request_promotion(ticket))
             .unwrap_or(Err(ServerError::NotRunning))
+    }
+
+    /// Whether a promotion has written the history file of `wanted`, and recovery has not ended yet.
+    pub fn is_promoting_to(&self, wanted: Timeline) -> bool {
+        let startup = self.run.as_ref().and_then(|run| run.startup.as_ref());
+        matches!(
+            startup.and_then(|startup| startup.promotion.as_ref()),
+            Some(PromotionState::Ending { timeline, .. }) if *timeline == wanted
+        )
     }
 }
 
