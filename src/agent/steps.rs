@@ -179,11 +179,6 @@ pub trait Driver: Sync {
     /// Returns PostgreSQL's major version.
     fn major(&self) -> u32;
 
-    /// Checks whether the coming promotion restores unlogged tables, whose rows a kill would lose.
-    fn restores_unlogged(&self) -> bool {
-        false
-    }
-
     /// Renders `synchronous_standby_names` for a synchronous configuration.
     fn standby_names(&self, sync: &SyncConfig) -> String;
 

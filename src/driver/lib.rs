@@ -580,6 +580,10 @@ impl PrimaryRole for PgDatabase {
         self.promote(epoch, sync, spec).await
     }
 
+    async fn restores_unlogged(&self) -> bool {
+        self.restores_unlogged().await
+    }
+
     async fn confirm_sync(
         &self,
         epoch: Epoch,

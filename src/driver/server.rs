@@ -260,10 +260,6 @@ impl<'a> steps::Driver for StepDriver<'a> {
         Ok(self.database.running()?.guard_id().clone())
     }
 
-    fn restores_unlogged(&self) -> bool {
-        self.database.state.lock_unpoisoned().process.unlogged_from.is_some()
-    }
-
     fn member(&self) -> &MemberName {
         &self.database.settings.member
     }

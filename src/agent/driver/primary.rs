@@ -40,13 +40,20 @@ pub struct PrewarmJob {
 pub trait PrimaryRole: Send + Sync + 'static {
     /// Promotes the running standby, which has stopped receiving WAL (is sealed), to the timeline
     /// of `epoch`. The synchronous replication configuration `sync` and a block on client writes
-    /// take effect before the promotion. Returns the start LSN of each epoch.
+    /// take effect before the promotion. Returns the start LSN of each epoch. The call can be
+    /// repeated after any error.
     fn promote(
         &self,
         epoch: Epoch,
         sync: &SyncConfig,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Lineage>> + Send;
+
+    /// Checks whether the promotion may restore unlogged tables, whose rows a kill would lose. The
+    /// call has its own timeout.
+    fn restores_unlogged(&self) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
 
     /// Sets, before a promotion, the last epoch whose WAL may come from adopted or restored data.
     /// Such WAL does not tell what became of a commit that a client sent in that epoch.

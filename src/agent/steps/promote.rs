@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::plan::UNLOGGED_HOLDER_TIMEOUT;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::{Runtime, first_of};
@@ -152,15 +151,10 @@ pub async fn promote<RT: Runtime, D: Driver>(
         Access::Sql => apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?,
         Access::Signals { .. } => driver.apply_primary_without_sql(epoch, before).await?,
     }
-    let timeout = match driver.restores_unlogged() {
-        // PostgreSQL syncs each of the tables. The caller's deadline may be shorter.
-        true => UNLOGGED_HOLDER_TIMEOUT,
-        false => PROMOTE_TIMEOUT,
-    };
     let mut startup = None;
     if access == Access::Sql {
         server.exclude_clients().await?;
-        terminate_walsenders::<RT, _>(server, timeout).await?;
+        terminate_walsenders::<RT, _>(server).await?;
         for member in &sync.members {
             // Its walreceiver requests the slot within milliseconds of the promotion.
             driver.create_slot(server, member, true).await?;
@@ -170,7 +164,7 @@ pub async fn promote<RT: Runtime, D: Driver>(
     }
     let (promotion, stall) = (
         promote_to_timeline::<RT, _>(server, epoch, access),
-        await_stall::<RT, D>(driver, startup.as_ref(), timeout),
+        await_stall::<RT, D>(driver, startup.as_ref()),
     );
     let lineage = match first_of(vec![Box::pin(promotion), Box::pin(stall.map(Err))]).await {
         Ok(lineage) => lineage,
@@ -195,13 +189,9 @@ pub async fn promote<RT: Runtime, D: Driver>(
     Ok(lineage)
 }
 
-/// Returns once the startup process has made no progress for `timeout`. Without its status, only the
-/// caller's deadline applies.
-async fn await_stall<RT: Runtime, D: Driver>(
-    driver: &D,
-    startup: Option<&StandbyStatus>,
-    timeout: Duration,
-) -> Error {
+/// Returns once the startup process has made no progress for [`PROMOTE_TIMEOUT`]. Without its
+/// status, only the caller's deadline applies.
+async fn await_stall<RT: Runtime, D: Driver>(driver: &D, startup: Option<&StandbyStatus>) -> Error {
     let Some(startup) = startup else { return std::future::pending().await };
     let progress = || async {
         RT::sleep(PROGRESS_CHECK_INTERVAL).await;
@@ -209,15 +199,12 @@ async fn await_stall<RT: Runtime, D: Driver>(
             RT::sleep(PROGRESS_CHECK_INTERVAL).await;
         }
     };
-    while RT::timeout(timeout, progress()).await.is_ok() {}
-    Error::Deadline(timeout)
+    while RT::timeout(PROMOTE_TIMEOUT, progress()).await.is_ok() {}
+    Error::Deadline(PROMOTE_TIMEOUT)
 }
 
 /// Terminates the standby's walsenders, which still use the old settings.
-async fn terminate_walsenders<RT: Runtime, S: Server>(
-    server: &mut S,
-    timeout: Duration,
-) -> Result<()> {
+async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
     let started = server.now();
     let old: Vec<i32> = server.primary_status().await?.walsenders.iter().map(|w| w.pid).collect();
     if old.is_empty() {
@@ -229,8 +216,8 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(
         if !now.iter().any(|walsender| old.contains(&walsender.pid)) {
             return Ok(());
         }
-        if server.now().since(started) >= timeout {
-            return Err(timed_out("waiting for old walsenders to exit", timeout));
+        if server.now().since(started) >= PROMOTE_TIMEOUT {
+            return Err(timed_out("waiting for old walsenders to exit", PROMOTE_TIMEOUT));
         }
         RT::sleep(POLL_INTERVAL).await;
     }

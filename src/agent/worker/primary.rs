@@ -8,7 +8,6 @@ use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::logical_slots::{consumer_check, wal_gap};
 use quorate_domain::member::promotion::{announced_lineage, can_restart_later};
 use quorate_domain::member::reconcile::ProcessState;
-use quorate_domain::plan::PROMOTION_DEADLINE;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterState;
@@ -26,6 +25,9 @@ use crate::problem_topic;
 /// promoted.
 const RESTART_DELAY_MAX: Duration = Duration::from_millis(300);
 const PROMOTION_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of retries after errors that may be permanent, such as a canceled statement or a
+/// full disk.
+const PROMOTION_RETRIES_MAX: u32 = 10;
 const COMMIT_WAIT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
@@ -115,8 +117,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let followed = state.source.as_ref().and_then(|source| source.promoted_from);
         self.shared.database.set_imported_epoch(adopted.max(state.restored_after).max(followed));
         let deadline = state.promotion_deadline(self.shared.lock().epoch_memory.unlogged_epoch);
-        // Only unlogged tables extend the deadline.
-        let work = self.promote_server(epoch, sync, state, deadline > PROMOTION_DEADLINE);
+        let work = self.promote_server(epoch, sync, state);
         let lineage = self.with_timeout("promotion", deadline, work).await?;
         self.check_fork(&lineage)?;
         // After a restart of the agent, only the cluster's state has the announcement.
@@ -135,30 +136,50 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             inner.postmaster.lineage = Some(lineage);
         });
         self.shared.set_problem(problem_topic::PROMOTION, None);
-        self.persist_run_state(role).await
+        // A failure here would kill the server too.
+        let mut retries = 0;
+        while let Err(error) = self.persist_run_state(role.clone()).await {
+            retries += 1;
+            if retries > PROMOTION_RETRIES_MAX || !self.await_promotion_retry(epoch, &error).await {
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
-    /// Promotes PostgreSQL. A failure kills it and thereby empties its unlogged tables, so a server
-    /// that has any is given further attempts if it is merely slow. The caller must apply a timeout.
+    /// Promotes PostgreSQL. The caller must apply a timeout.
     async fn promote_server(
         &self,
         epoch: Epoch,
         sync: &SyncConfig,
         state: &ClusterState,
-        has_unlogged_rows: bool,
     ) -> Result<Lineage, Error> {
+        let mut retries = 0;
         loop {
             let error = match self.shared.database.promote(epoch, sync, &state.spec).await {
-                Err(e @ (Error::TimedOut { .. } | Error::NotReady(_))) if has_unlogged_rows => e,
-                outcome => return outcome,
+                Ok(lineage) => return Ok(lineage),
+                Err(error) => error,
             };
-            RT::sleep(PROMOTION_RETRY_DELAY).await;
+            retries += u32::from(!matches!(error, Error::TimedOut { .. } | Error::NotReady(_)));
             // The lease outlasts both an exit of PostgreSQL and the closing of the epoch.
-            if !self.has_lease(epoch) || self.is_superseded() {
+            if retries > PROMOTION_RETRIES_MAX
+                || !self.await_promotion_retry(epoch, &error).await
+                || self.is_superseded()
+            {
                 return Err(error);
             }
-            warn!(%epoch, %error, "retrying the promotion to keep the unlogged tables");
         }
+    }
+
+    /// Returns whether to repeat a step of the promotion, after a delay. A failed promotion kills
+    /// PostgreSQL, which is the fastest way to another primary but empties the unlogged tables.
+    async fn await_promotion_retry(&self, epoch: Epoch, error: &Error) -> bool {
+        if !self.shared.database.restores_unlogged().await {
+            return false;
+        }
+        warn!(%epoch, %error, "retrying the promotion to keep the unlogged tables");
+        RT::sleep(PROMOTION_RETRY_DELAY).await;
+        self.has_lease(epoch)
     }
 
     fn has_lease(&self, epoch: Epoch) -> bool {

@@ -102,6 +102,17 @@ impl PgDatabase {
         Ok(if is_saved { vec!["-c".to_owned(), setting] } else { Vec::new() })
     }
 
+    /// See [`quorate_agent::driver::PrimaryRole::restores_unlogged`].
+    pub(crate) async fn restores_unlogged(&self) -> bool {
+        if self.state.lock_unpoisoned().process.unlogged_from.is_some() {
+            return true;
+        }
+        // The restore is not enabled yet, or was enabled before a restart of the agent.
+        let pgdata = self.settings.layout.pgdata.clone();
+        let check = blocking(move || unlogged::is_saved(&pgdata));
+        matches!(tokio::time::timeout(STATEMENT_TIMEOUT, check).await, Ok(Ok(Ok(true))))
+    }
+
     /// Lets the promotion of the sealed standby restore its unlogged tables, if they are current.
     /// The primary's configuration files then reject clients, until [`Self::readmit_clients`].
     pub(crate) async fn prepare_unlogged_tables(&self, session: &mut SqlSession) -> Result<()> {

@@ -69,6 +69,7 @@ async fn promote_with_lost_connection(member: &DriverMember, epoch: u64) {
     let guard = member.start_sealed(epoch).await;
     member.seal(epoch).await;
     member.arm(&guard).await;
+    assert!(member.db.restores_unlogged().await);
     let (marker, config, spec) = (pause_restore(member), sync_config(epoch, &[]), spec());
     let terminate = async {
         eventually("the script runs", || async { marker.exists().then_some(()) }).await;
@@ -149,6 +150,7 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     eprintln!("-- a crash of the primary");
     a.kill_and_prove().await;
     start_as_primary(&a, 6).await;
+    assert!(!a.db.restores_unlogged().await);
     assert_rows(&a, 0).await;
 
     eprintln!("-- only some files can be moved back");

@@ -31,6 +31,7 @@ pub(super) struct MockState {
     pub(super) promoted: Lineage,
     /// The errors of the next promotions.
     pub(super) promotion_errors: Vec<Error>,
+    pub(super) restores_unlogged: bool,
     /// The error of the next write of the run state.
     pub(super) run_state_error: Option<Error>,
     pub(super) disk: &'static str,
@@ -111,6 +112,9 @@ impl PrimaryRole for MockDatabase {
         let mut state = self.lock();
         state.promotion_errors.pop().map_or_else(|| Ok(state.promoted.clone()), Err)
     }
+    async fn restores_unlogged(&self) -> bool {
+        self.lock().restores_unlogged
+    }
     stub_methods! {
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> () { () }
@@ -186,6 +190,7 @@ impl Harness {
             sealed: Ok(position),
             promoted: Lineage::root(Epoch(1)),
             promotion_errors: Vec::new(),
+            restores_unlogged: false,
             run_state_error: None,
             disk: "old",
             record: None,

@@ -59,7 +59,7 @@ async fn a_promotion_that_restores_unlogged_tables_is_retried() {
         let mut state = harness.bench.state().clone();
         state.epoch = EPOCH;
         let sync = SyncConfig { epoch: EPOCH, ..state.current_sync().unwrap().clone() };
-        harness.shared.lock().epoch_memory.unlogged_epoch = has_rows.then_some(Epoch(2));
+        harness.database.lock().restores_unlogged = has_rows;
         harness.database.lock().promotion_errors = vec![error.clone(); count];
         harness.database.lock().run_state_error = (count == 0).then(|| error.clone());
         if has_exited {
