@@ -151,7 +151,6 @@ pub trait Server: Send {
         &mut self,
         own: Timeline,
         wanted: Timeline,
-        access: Access,
     ) -> impl Future<Output = Result<()>> + Send;
 
     /// Returns the start LSN of each epoch in `timeline`, or `None` if it has no history file.

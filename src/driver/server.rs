@@ -42,15 +42,13 @@ pub struct PgServer<'a> {
     user: &'a OsUser,
     /// Driver of the member that this PostgreSQL server belongs to; `None` for a standalone server.
     database: Option<&'a PgDatabase>,
-    /// New history files that wait for a session, which is needed to queue them for the archiver.
-    unqueued_histories: Vec<Timeline>,
 }
 
 impl<'a> PgServer<'a> {
     /// Creates the failover step interface for a standalone PostgreSQL server that is reached
     /// through `session` and runs as `user` with its files at `layout`.
     pub fn new(session: &'a mut SqlSession, layout: &'a Layout, user: &'a OsUser) -> Self {
-        Self { session, layout, user, database: None, unqueued_histories: Vec::new() }
+        Self { session, layout, user, database: None }
     }
 
     /// Creates the failover step interface for the member's PostgreSQL server, reached through
@@ -62,13 +60,6 @@ impl<'a> PgServer<'a> {
 
     fn managed_database(&self) -> Result<&'a PgDatabase> {
         self.database.ok_or_else(|| error::failed("the server does not belong to a member"))
-    }
-
-    async fn queue_history_files(&mut self) {
-        let written = std::mem::take(&mut self.unqueued_histories);
-        if let Some(database) = self.database.filter(|_| !written.is_empty()) {
-            database.queue_history_files(self.session, written).await;
-        }
     }
 }
 
@@ -151,9 +142,7 @@ impl steps::Server for PgServer<'_> {
     async fn request_promotion(&mut self, access: Access) -> Result<()> {
         if access != Access::Sql {
             let database = self.managed_database()?;
-            Box::pin(database.signal_promotion(self.session)).await?;
-            self.queue_history_files().await;
-            return Ok(());
+            return Box::pin(database.signal_promotion(self.session)).await;
         }
         let summarizes = self.session.request_promotion().await.map_err(error::sql)?;
         // PostgreSQL does not wake the summarizer, which can sleep for 30 s. A reload does.
@@ -191,18 +180,14 @@ impl steps::Server for PgServer<'_> {
         blocking(check).await?.map_err(error::file)
     }
 
-    async fn fill_history_gap(
-        &mut self,
-        own: Timeline,
-        wanted: Timeline,
-        access: Access,
-    ) -> Result<()> {
+    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
         let (wal, user) = (self.layout.wal_dir(), self.user.clone());
         let filled =
             blocking(move || timeline_history::fill_history_gaps(&wal, own, wanted, &user)).await?;
-        self.unqueued_histories = filled.map_err(|e| Error::Failed(e.to_string()))?;
-        if access == Access::Sql {
-            self.queue_history_files().await;
+        let written = filled.map_err(|e| Error::Failed(e.to_string()))?;
+        if let Some(database) = self.database.filter(|_| !written.is_empty()) {
+            // If a catalog lock blocks logins, this relies on the cached `archive_mode`.
+            database.queue_history_files(self.session, written).await;
         }
         Ok(())
     }

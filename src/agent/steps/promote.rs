@@ -147,21 +147,23 @@ pub async fn promote<RT: Runtime, D: Driver>(
     let late = without(Mutant::NamesAfterPromotion);
     let asynchronous = late.then(|| SyncConfig::asynchronous(sync.epoch, sync.seq));
     let before = asynchronous.as_ref().unwrap_or(sync);
-    match access {
-        Access::Sql => apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?,
-        Access::Signals { .. } => driver.apply_primary_without_sql(epoch, before).await?,
-    }
-    let mut startup = None;
-    if access == Access::Sql {
-        server.exclude_clients().await?;
-        terminate_walsenders::<RT, _>(server).await?;
-        for member in &sync.members {
-            // Its walreceiver requests the slot within milliseconds of the promotion.
-            driver.create_slot(server, member, true).await?;
+    let startup = match access {
+        Access::Sql => {
+            apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
+            server.exclude_clients().await?;
+            terminate_walsenders::<RT, _>(server).await?;
+            for member in &sync.members {
+                // Its walreceiver requests the slot within milliseconds of the promotion.
+                driver.create_slot(server, member, true).await?;
+            }
+            // Its wait event will be outdated, so the startup process is judged by its activity alone.
+            Some(StandbyStatus { startup_wait_type: None, ..server.standby_status().await? })
         }
-        // Its wait event will be outdated, so the startup process is judged by its activity alone.
-        startup = Some(StandbyStatus { startup_wait_type: None, ..server.standby_status().await? });
-    }
+        Access::Signals { .. } => {
+            driver.apply_primary_without_sql(epoch, before).await?;
+            None
+        }
+    };
     let (promotion, stall) = (
         promote_to_timeline::<RT, _>(server, epoch, access),
         await_stall::<RT, D>(driver, startup.as_ref()),
@@ -260,7 +262,7 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
         // this one therefore stays a standby.
         if !server.is_promoting_to(epoch.timeline()).await? {
             if !without(Mutant::TimelineNotEpoch) {
-                server.fill_history_gap(own, epoch.timeline(), access).await?;
+                server.fill_history_gap(own, epoch.timeline()).await?;
             }
             match access {
                 Access::Sql => _ = server.terminate_clients(None).await?,

@@ -280,7 +280,7 @@ impl steps::Server for SimSession<'_> {
         Ok(self.0.lock().host.server.is_promoting_to(timeline))
     }
 
-    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline, _: Access) -> Result<()> {
+    async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
         self.0.write_disk(true).await?;
         self.0.with(|inner, _| match inner.host.server.dir_mut() {
             Some(dir) => fill_below(dir, own, wanted),
