@@ -68,6 +68,14 @@ pub enum Error {
 
 type Result<T> = std::result::Result<T, Error>;
 
+/// Turns a timeout into `None`, for a caller that repeats the call under a deadline of its own.
+pub fn unless_timed_out<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Error::TimedOut { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Everything that the agent can do with a member's PostgreSQL: its data directory, its process
 /// tree, and the connection to it.
 ///

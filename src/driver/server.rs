@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_agent::driver::Error;
+use quorate_agent::driver::{Error, unless_timed_out};
 use quorate_agent::steps::promote::Access;
 use quorate_agent::steps::{self, EffectiveSettings, WalsenderState};
 use quorate_domain::protocol::lineage::Lineage;
@@ -147,8 +147,8 @@ impl steps::Server for PgServer<'_> {
         let summarizes = self.session.request_promotion().await.map_err(error::sql)?;
         // PostgreSQL does not wake the summarizer, which can sleep for 30 s. A reload does.
         let mut pause = SUMMARIZER_WAKE_INTERVAL;
-        while summarizes && self.is_in_recovery().await? {
-            self.session.reload().await.map_err(error::sql)?;
+        while summarizes && unless_timed_out(self.is_in_recovery().await)? != Some(false) {
+            unless_timed_out(self.session.reload().await.map_err(error::sql))?;
             tokio::time::sleep(pause).await;
             pause = quorate_types::backoff::exponential(pause, SUMMARIZER_WAKE_INTERVAL * 16, 1);
         }

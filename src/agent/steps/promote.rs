@@ -28,7 +28,7 @@ use tracing::{error, info, warn};
 use super::settings::apply_primary_settings;
 use super::walsenders::WalsenderConfig;
 use super::{Driver, Result, Server, timed_out, validate_sync_config};
-use crate::driver;
+use crate::driver::{self, unless_timed_out};
 
 /// Time for which a promotion may make no progress. It usually takes 40 to 120 ms, but many syncs on a
 /// busy disk can take much longer.
@@ -227,15 +227,11 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<
 
 /// Waits for a requested promotion. The caller must apply a timeout.
 async fn await_end_of_recovery<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
-    loop {
-        match server.is_in_recovery().await {
-            Ok(false) => return Ok(()),
-            // The startup process's progress decides when to abort, not one slow statement.
-            Ok(true) | Err(driver::Error::TimedOut { .. }) => {}
-            Err(error) => return Err(error),
-        }
+    // The startup process's progress decides when to abort, not one slow statement.
+    while unless_timed_out(server.is_in_recovery().await)? != Some(false) {
         RT::sleep(PROMOTE_POLL_INTERVAL).await;
     }
+    Ok(())
 }
 
 /// Promotes the sealed standby to exactly the timeline of `epoch`. The call can be repeated, even
@@ -268,7 +264,8 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
                 Access::Sql => _ = server.terminate_clients(None).await?,
                 Access::Signals { .. } => server.terminate_all_connections().await?,
             }
-            server.request_promotion(access).await?;
+            // A request that timed out may have taken effect. If not, the promotion stalls.
+            unless_timed_out(server.request_promotion(access).await)?;
         }
         await_end_of_recovery::<RT, _>(server).await?;
     }

@@ -74,7 +74,7 @@ async fn promote_with_lost_connection(member: &DriverMember, epoch: u64) {
     let terminate = async {
         eventually("the script runs", || async { marker.exists().then_some(()) }).await;
         let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
-                   WHERE wait_event = 'PgSleep'";
+                   WHERE wait_event = 'PgSleep' OR query = 'SELECT pg_is_in_recovery() AS yes'";
         run(member, sql).await;
     };
     tokio::join!(member.db.promote(Epoch(epoch), &config, &spec), terminate).0.unwrap_err();
@@ -129,7 +129,6 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     stop(&a).await;
     Box::pin(promote_with_lost_connection(&a, 4)).await;
     assert_rows(&a, 2000).await;
-    run(&a, "DROP FUNCTION pg_promote; ALTER FUNCTION real_promote RENAME TO pg_promote").await;
 
     eprintln!(
         "-- a start that has timed out has saved the files, which the next one must not repeat"
@@ -144,8 +143,10 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     a.start_sealed(5).await;
     assert!(marker.exists(), "the files were saved again");
     a.kill_and_prove().await;
+    // The reply to `pg_promote` times out.
     start_as_primary(&a, 5).await;
     assert_rows(&a, 2000).await;
+    run(&a, "DROP FUNCTION pg_promote; ALTER FUNCTION real_promote RENAME TO pg_promote").await;
 
     eprintln!("-- a crash of the primary");
     a.kill_and_prove().await;
