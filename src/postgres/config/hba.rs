@@ -7,12 +7,11 @@
 use std::collections::BTreeSet;
 
 use quorate_domain::spec::hba::{self, COLLATION_MISMATCH_DATABASE};
-use quorate_domain::spec::hba_order::rule_parts;
 
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
 use crate::data_dir::adopt::DEFAULT_RULES;
-use crate::data_dir::adopt::passwordless_rules::may_match_internal_role;
+use crate::data_dir::adopt::passwordless_rules::{Rule, is_keyword};
 
 /// The `pg_ident.conf` map of the OS users that log in as the superuser without a password.
 const SUPERUSER_IDENT_MAP: &str = "quorate_superuser";
@@ -157,25 +156,19 @@ fn reject_rules() -> [String; 2] {
 
 /// Narrows a rule to the superuser, if it applies to that role by its name or as one of `all`. Keeps
 /// the rules for another site's agents.
-fn for_superuser(rule: &str, superuser: &str) -> Option<String> {
-    let mut fields = hba::split_fields(rule)?;
-    let users = hba::tokenize(rule.as_bytes()).into_iter().nth(2)?;
-    let names = |user: &hba::Token| {
-        user.text == superuser.as_bytes() || user.text == b"all" && !user.is_quoted
-    };
+fn for_superuser(line: &str, superuser: &str) -> Option<String> {
+    let rule = Rule::parse(line)?;
+    let names = |user: &hba::Token| user.text == superuser.as_bytes() || is_keyword(user, "all");
     let may_match = |user: &hba::Token| matches!(user.text.first(), Some(b'+' | b'/'));
-    fields[1] = format!("{},{COLLATION_MISMATCH_DATABASE}", fields[1]);
-    if users.iter().any(names) {
-        fields[2] = format!("\"{superuser}\"");
-    } else if users.iter().any(may_match) {
+    let is_site = |user: &hba::Token| user.text.starts_with(hba::SITE_ROLE_PREFIX.as_bytes());
+    if rule.users.iter().any(names) {
+        Some(rule.rewrite(Some(&format!("\"{superuser}\"")), None))
+    } else if rule.users.iter().any(may_match) {
         // If the superuser is in the group, a later rule must not admit it on easier terms.
-        let [.., method] = rule_parts(rule);
-        fields.truncate(fields.iter().rposition(|field| *field == method)?);
-        fields.push("reject".to_owned());
-    } else if !users.iter().all(|user| user.text.starts_with(hba::SITE_ROLE_PREFIX.as_bytes())) {
-        return None;
+        Some(rule.rewrite(None, Some("reject")))
+    } else {
+        rule.users.iter().all(is_site).then(|| rule.rewrite(None, None))
     }
-    Some(fields.join(" ") + "\n")
 }
 
 /// Returns the user field for the internal roles that have a password, including those of other
@@ -197,30 +190,14 @@ fn password_roles(rules: &HbaConfig) -> String {
 /// Returns a rule that asks `roles` for their password wherever `rule` might admit them without one.
 /// They can read all data or acknowledge commits. They are not rejected, because other sites and the
 /// operator's tools log in with them under the operator's rules.
-fn require_password(rule: &str, roles: &str) -> Option<String> {
-    let [.., method] = rule_parts(rule);
-    if !["trust", "ident", "peer"].contains(&method.as_str()) {
-        return None;
+fn require_password(line: &str, roles: &str) -> Option<String> {
+    let rule = Rule::parse(line).filter(Rule::may_admit_internal_role)?;
+    let mut method = "scram-sha-256".to_owned();
+    // PostgreSQL rejects `map` for this method.
+    for option in rule.options.iter().filter(|option| option.starts_with(b"client")) {
+        method = format!("{method} {}", String::from_utf8_lossy(option));
     }
-    let is_wildcard = |user: &hba::Token| match user.text.strip_prefix(b"/") {
-        Some(expression) => may_match_internal_role(expression),
-        None => user.text == b"all" && !user.is_quoted,
-    };
-    let tokens = hba::tokenize(rule.as_bytes());
-    if !tokens.get(2)?.iter().any(is_wildcard) {
-        return None;
-    }
-    let mut fields = hba::split_fields(rule)?;
-    fields.truncate(fields.iter().rposition(|field| *field == method)?);
-    // The extra database marks the rule as generated.
-    fields[1] = format!("{},{COLLATION_MISMATCH_DATABASE}", fields[1]);
-    roles.clone_into(&mut fields[2]);
-    fields.push("scram-sha-256".to_owned());
-    // One field can list several options, and PostgreSQL rejects `map` for this method.
-    let options = tokens[fields.len()..].iter().flatten();
-    let kept = options.filter(|option| option.text.starts_with(b"client"));
-    fields.extend(kept.map(|option| String::from_utf8_lossy(&option.text).into_owned()));
-    Some(fields.join(" ") + "\n")
+    Some(rule.rewrite(Some(roles), Some(&method)))
 }
 
 fn agent_rule() -> String {

@@ -5,7 +5,7 @@
 //! member of a group, so any user that a rule names may be one.
 
 use quorate_config::Network;
-use quorate_domain::spec::hba::{Token, split_fields, tokenize};
+use quorate_domain::spec::hba::{COLLATION_MISMATCH_DATABASE, Token, split_fields, tokenize};
 use quorate_domain::spec::hba_order::rule_parts;
 
 use super::AdoptedConfig;
@@ -15,6 +15,8 @@ use crate::data_dir::standalone::is_member_rule;
 
 /// The start of the name of every internal role.
 const ROLE_PREFIX: &[u8] = b"quorate_";
+/// The methods for which a client needs no credentials.
+const PASSWORDLESS_METHODS: [&str; 3] = ["trust", "ident", "peer"];
 
 impl AdoptedConfig {
     /// Refuses the rules that could admit an internal role on easier terms than a superuser.
@@ -65,19 +67,22 @@ impl Wildcard {
 }
 
 /// A valid line of `pg_hba.conf`.
-struct Rule {
+pub(crate) struct Rule {
     /// The line without its options, which can contain a password.
     text: String,
+    /// All fields, with their quotes.
+    fields: Vec<String>,
+    method_at: usize,
     is_local: bool,
     databases: Vec<Token>,
-    users: Vec<Token>,
+    pub users: Vec<Token>,
     address: String,
     method: String,
-    options: Vec<Vec<u8>>,
+    pub options: Vec<Vec<u8>>,
 }
 
 impl Rule {
-    fn parse(line: &str) -> Option<Self> {
+    pub fn parse(line: &str) -> Option<Self> {
         let [kind, address, method] = rule_parts(line);
         let fields = split_fields(line)?;
         let method_at = fields.iter().rposition(|field| *field == method)?;
@@ -86,6 +91,8 @@ impl Rule {
         let mut names = lists.into_iter().skip(1);
         Some(Self {
             text: fields[..=method_at].join(" "),
+            fields,
+            method_at,
             is_local: kind == "local",
             databases: names.next()?,
             users: names.next()?,
@@ -93,6 +100,30 @@ impl Rule {
             method,
             options: options.map(|option| option.text).collect(),
         })
+    }
+
+    /// Returns a line for the same connections, with other `users`, or another `method` and its options.
+    /// An extra database marks it as generated.
+    pub fn rewrite(&self, users: Option<&str>, method: Option<&str>) -> String {
+        let databases = format!("{},{COLLATION_MISMATCH_DATABASE}", self.fields[1]);
+        let mut fields: Vec<_> = self.fields.iter().map(String::as_str).collect();
+        fields[1] = &databases;
+        fields[2] = users.unwrap_or(fields[2]);
+        if let Some(method) = method {
+            fields.truncate(self.method_at);
+            fields.push(method);
+        }
+        fields.join(" ") + "\n"
+    }
+
+    /// Checks whether some user map or OS user could make the rule admit an internal role that it does
+    /// not name, without credentials.
+    pub fn may_admit_internal_role(&self) -> bool {
+        PASSWORDLESS_METHODS.contains(&self.method.as_str()) && self.wildcard() != Wildcard::Absent
+    }
+
+    fn wildcard(&self) -> Wildcard {
+        self.users.iter().map(Wildcard::of).max().unwrap_or(Wildcard::Absent)
     }
 
     /// Returns the name of the rule's user map.
@@ -109,7 +140,7 @@ impl Rule {
             None if chooses_name || self.method == "trust" => Wildcard::All,
             None => Wildcard::Absent,
         };
-        self.users.iter().map(Wildcard::of).max().unwrap_or(Wildcard::Absent).min(by_method)
+        self.wildcard().min(by_method)
     }
 
     /// Checks whether this rule may demand more of a superuser than `later` does, and not apply to the
@@ -162,13 +193,13 @@ fn depends_on_user(database: &Token) -> bool {
     ["sameuser", "samerole", "samegroup"].iter().any(|word| is_keyword(database, word))
 }
 
-fn is_keyword(token: &Token, word: &str) -> bool {
+pub(crate) fn is_keyword(token: &Token, word: &str) -> bool {
     !token.is_quoted && token.text == word.as_bytes()
 }
 
 /// Only an expression that is anchored to another literal prefix, such as `^app_`, is known not to
 /// match.
-pub(crate) fn may_match_internal_role(expression: &[u8]) -> bool {
+fn may_match_internal_role(expression: &[u8]) -> bool {
     let Some(rest) = expression.strip_prefix(b"^") else { return true };
     let mut length = rest.iter().take_while(|c| c.is_ascii_alphanumeric() || **c == b'_').count();
     // A quantifier can make the last character optional. A comment, `(?#...)`, can precede one.
