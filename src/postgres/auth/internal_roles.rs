@@ -209,9 +209,14 @@ pub const SETUP_NOTICE: &str = "the roles quorate_agent, quorate_replication and
     created, and take the place of any with these names; in database postgres, they get the \
     privileges that they need, and PL/pgSQL is installed if it is missing";
 
-/// Query for whether the login database accepts our roles. It has no row if there is none.
-pub(crate) const IS_OPEN_SQL: &str = "SELECT datallowconn AND datconnlimit <> 0 AS open \
-    FROM pg_database WHERE datname = 'postgres' AND datconnlimit <> -2";
+/// The rows of `pg_database` except those of an interrupted drop, and whether each accepts our roles.
+const DATABASES_SQL: &str = "(SELECT *, datallowconn AND datconnlimit <> 0 AS open \
+    FROM pg_database WHERE datconnlimit <> -2) d";
+
+/// Returns a query for whether the login database accepts our roles. It has no row if there is none.
+pub(crate) fn is_open_sql() -> String {
+    format!("SELECT open FROM {DATABASES_SQL} WHERE datname = 'postgres'")
+}
 
 /// Returns the state of the database that Quorate's internal roles log in to, the names of other
 /// databases that accept connections, and whether this session is in that login database. Works
@@ -219,12 +224,13 @@ pub(crate) const IS_OPEN_SQL: &str = "SELECT datallowconn AND datconnlimit <> 0 
 pub async fn login_database_state(
     session: &mut SqlSession,
 ) -> Result<(LoginDatabaseState, Vec<String>, bool), Error> {
-    let sql = "SELECT datname, datallowconn AND datconnlimit <> 0 AS open, \
-               datname = current_database() AS here FROM pg_database \
-               WHERE (datallowconn AND NOT datistemplate OR datname = 'postgres') \
-               AND datconnlimit <> -2 ORDER BY datname <> 'postgres', oid LIMIT 100";
+    let sql = format!(
+        "SELECT datname, open, datname = current_database() AS here FROM {DATABASES_SQL} \
+         WHERE datallowconn AND NOT datistemplate OR datname = 'postgres' \
+         ORDER BY datname <> 'postgres', oid LIMIT 100"
+    );
     let (mut state, mut others, mut here) = (LoginDatabaseState::Missing, Vec::new(), false);
-    for row in session.query(sql).await?.iter().filter(|row| !row.is_unreadable("datname")) {
+    for row in session.query(&sql).await?.iter().filter(|row| !row.is_unreadable("datname")) {
         let name = row.text("datname")?;
         if name == DEFAULT_DATABASE {
             state = if row.flag("open")? {

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use super::auth_files::AuthFileReader;
 use super::start_options::{OPTIONS_FILE, StartOptions};
 use super::{AdoptedConfig, Error, read_access_rules};
-use crate::auth::internal_roles::{IS_OPEN_SQL, LoginDatabaseState};
+use crate::auth::internal_roles::{LoginDatabaseState, is_open_sql};
 use crate::source::SourceSession;
 use crate::sql::connection;
 use crate::sql::session::single_row;
@@ -108,7 +108,7 @@ pub async fn read(session: &Arc<SourceSession>) -> Result<AdoptedConfig, connect
     }
     config.problems.extend(session.values(INVALID_LINES).await?);
     // A connection limit does not keep this session out.
-    if !single_row(session.query(IS_OPEN_SQL).await?)?.flag("open")? {
+    if !single_row(session.query(&is_open_sql()).await?)?.flag("open")? {
         config.problems.extend(LoginDatabaseState::Closed.import_problem().map(str::to_owned));
     }
     let files: Vec<_> = files.iter().map(|path| quote::literal(&path.to_string_lossy())).collect();

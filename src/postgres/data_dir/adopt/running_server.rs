@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::ConfigPaths;
 use crate::auth::credentials::Login;
-use crate::auth::internal_roles::{IS_OPEN_SQL, LoginDatabaseState};
+use crate::auth::internal_roles::{LoginDatabaseState, is_open_sql};
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{Command, OsUser};
 
@@ -65,7 +65,7 @@ impl LoadedConfig {
             address => Some(address),
         };
         let query =
-            format!("SELECT json_build_object({FIELDS}, 'is_database_open', ({IS_OPEN_SQL}))");
+            format!("SELECT json_build_object({FIELDS}, 'is_database_open', ({}))", is_open_sql());
         let mut error = "the server does not accept connections".to_owned();
         for host in socket.into_iter().chain(address.map(PathBuf::from)) {
             // The second database serves to find out that the first is closed or missing.
