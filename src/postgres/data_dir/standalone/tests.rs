@@ -135,6 +135,28 @@ fn adoption_takes_only_the_operators_configuration() {
 }
 
 #[test]
+fn the_operators_rules_do_not_admit_internal_roles() {
+    let operator = [
+        "host replication \"quorate_site_east\" 192.0.2.1/32 scram-sha-256",
+        "local all all trust",
+        "host all all all trust",
+    ];
+    let (dir, user) = (backup_config_dir(&operator), OsUser::current().unwrap());
+    let roles = r#""quorate_agent","quorate_replication","quorate_rewind","quorate_site_east""#;
+    for origin in ["the base backup", "the stored cluster configuration"] {
+        detach(dir.path(), &user, None).unwrap();
+        let text = fs::read_to_string(dir.path().join(HBA)).unwrap();
+        let rules: Vec<_> = text.lines().skip(2).collect();
+        let databases = "all,replication,quorate_collation_mismatch";
+        assert_eq!(rules[0], format!("local {databases} {roles} reject"), "{origin}");
+        assert_eq!(rules[1], format!("host {databases} {roles} all reject"), "{origin}");
+        assert_eq!(rules[2..], operator, "{origin}");
+        assert_eq!(read_for_adoption(dir.path()).hba, operator, "{origin}");
+        fs::write(dir.path().join(HBA), format!("{HEADER}{}\n", operator.join("\n"))).unwrap();
+    }
+}
+
+#[test]
 fn a_members_certificate_is_not_adopted_from_the_cluster_configuration() {
     for (dir, is_adopted) in [("/oldnode/member/main.a", false), ("/etc/ssl/db", true)] {
         let data = backup_config_dir(&[]);

@@ -118,6 +118,9 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     let query = "SELECT string_agg(setting, ',' ORDER BY name) FROM pg_settings WHERE name IN ('archive_mode', \
                'huge_pages', 'listen_addresses', 'max_locks_per_transaction', 'max_logical_replication_workers')";
     assert_eq!(query_as_printed(&printed, query), "off,off,,100,0");
+    let query = "SELECT count(*) FROM pg_hba_file_rules WHERE auth_method = 'reject' \
+                 AND user_name @> '{quorate_agent,quorate_replication,quorate_rewind}'";
+    assert_eq!(query_as_printed(&printed, query), "2");
     let (old, host) = (node.state_dir(), &node.host);
     assert_eq!(
         shell(&format!("grep -lF -e {} -e {host} {data}/*.conf || true", old.display())),
