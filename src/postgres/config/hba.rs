@@ -127,7 +127,8 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     if rules.admits != Admission::All {
         text.push_str(&(reject_rules().join("\n") + "\n"));
     }
-    let roles = password_roles(rules);
+    let own = [rules.replication.as_str(), rules.rewind.as_str()];
+    let roles = password_roles(own, operator.iter().map(String::as_str));
     for (i, rule) in operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
             return Err(Error { what: format!("pg_hba.conf rule {}", i + 1), why });
@@ -173,18 +174,33 @@ fn for_superuser(line: &str, superuser: &str) -> Option<String> {
 
 /// Returns the user field for the internal roles that have a password, including those of other
 /// sites' agents that the operator's rules name.
-fn password_roles(rules: &HbaConfig) -> String {
-    let users =
-        rules.operator.iter().filter_map(|rule| hba::tokenize(rule.as_bytes()).into_iter().nth(2));
+fn password_roles<'a>(own: [&str; 2], operator: impl Iterator<Item = &'a str>) -> String {
+    let users = operator.filter_map(|rule| hba::tokenize(rule.as_bytes()).into_iter().nth(2));
     let is_plain = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     let names: BTreeSet<_> = users
         .flatten()
         .filter_map(|user| String::from_utf8(user.text).ok())
         .filter(|name| name.starts_with(hba::SITE_ROLE_PREFIX) && is_plain(name))
-        .chain([rules.replication.clone(), rules.rewind.clone()])
+        .chain(own.map(str::to_owned))
         .map(|name| format!("\"{name}\""))
         .collect();
     Vec::from_iter(names).join(",")
+}
+
+/// Returns the rules that reject all internal roles, for a server that is in no cluster. `content` is
+/// its `pg_hba.conf`.
+pub(crate) fn internal_role_rejections(own: [&str; 2], content: &str) -> [String; 2] {
+    let (start, roles) = (rejection_start(), password_roles(own, content.lines()));
+    [format!("local {start}{roles} reject"), format!("host {start}{roles} all reject")]
+}
+
+/// Checks whether a rule is one of the [`internal_role_rejections`].
+pub(crate) fn is_internal_role_rejection(line: &str) -> bool {
+    line.split_once(' ').is_some_and(|(_, rest)| rest.starts_with(&rejection_start()))
+}
+
+fn rejection_start() -> String {
+    format!("all,replication,{COLLATION_MISMATCH_DATABASE} \"{AGENT_ROLE}\",")
 }
 
 /// Returns a rule that asks `roles` for their password wherever `rule` might admit them without one.

@@ -346,7 +346,7 @@ fn read_access_rules(
     config: &mut AdoptedConfig,
 ) -> Result<(), Error> {
     let mut rules = reader.read(hba, 0)?;
-    rules.retain(|rule| rule.text != standalone::HBA_RULE);
+    rules.retain(|rule| !standalone::is_restore_rule(&rule.text));
     let texts = rules.iter().map(|rule| rule.text.as_str());
     if reader.content(hba)?.is_some_and(|text| text.starts_with(conf::HEADER.as_bytes()))
         && texts.filter(|rule| !standalone::is_member_rule(rule)).eq(DEFAULT_RULES)

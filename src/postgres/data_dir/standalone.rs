@@ -27,6 +27,8 @@ use crate::tools::controldata::FLOOR_SETTINGS;
 pub const PORT: &str = "5432";
 /// Name of the PostgreSQL superuser, which is the same in every cluster.
 pub const SUPERUSER: &str = "postgres";
+const REPLICATION: &str = "quorate_replication";
+const REWIND: &str = "quorate_rewind";
 
 const MAIN: &str = "postgresql.conf";
 const BASE: &str = "postgresql.base.conf";
@@ -51,8 +53,8 @@ const INTRO: &str = "# Overrides for a restored server. They are not adopted int
 const SET_SECTION: &str = "# Given with --set:\n";
 /// `pg_hba.conf` rule that lets root and PostgreSQL's OS user connect to restored data without the
 /// lost cluster's password.
-pub(crate) const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_restored";
-/// Prefix of the `pg_ident.conf` lines for [`HBA_RULE`]: the name of the user map for restored
+const HBA_RULE: &str = "local all \"postgres\" peer map=quorate_restored";
+/// Prefix of the `pg_ident.conf` lines for `HBA_RULE`: the name of the user map for restored
 /// data.
 pub(crate) const IDENT_MAP: &str = "quorate_restored ";
 
@@ -364,8 +366,12 @@ fn plan(
 
     let maps = ["root", os_user]
         .map(|name| format!("{IDENT_MAP}\"{}\" \"{SUPERUSER}\"", name.replace('"', "\"\"")));
-    let rules = replace_rules(&read(HBA)?, &[HBA_RULE.to_owned()], |line| {
-        line == HBA_RULE || is_member_rule(line)
+    let old_rules = read(HBA)?;
+    // One of the operator's rules may trust all users.
+    let [local, host] =
+        hba::internal_role_rejections([REPLICATION, REWIND], &String::from_utf8_lossy(&old_rules));
+    let rules = replace_rules(&old_rules, &[HBA_RULE.to_owned(), local, host], |line| {
+        is_restore_rule(line) || is_member_rule(line)
     });
     let ident = replace_rules(&read(IDENT)?, &maps, |line| {
         line.starts_with(IDENT_MAP) || hba::is_generated_map(line)
@@ -446,7 +452,12 @@ impl<F: ConfigFiles> Inliner<'_, F> {
 /// Whether a line of `pg_hba.conf` is one that Quorate generates to admit its agent or the other
 /// cluster members.
 pub(crate) fn is_member_rule(line: &str) -> bool {
-    hba::is_generated_rule(line, SUPERUSER, "quorate_replication", "quorate_rewind")
+    hba::is_generated_rule(line, SUPERUSER, REPLICATION, REWIND)
+}
+
+/// Whether a line of `pg_hba.conf` is one that [`convert`] adds.
+pub(crate) fn is_restore_rule(line: &str) -> bool {
+    line == HBA_RULE || hba::is_internal_role_rejection(line)
 }
 
 fn is_include(name: &str) -> bool {
