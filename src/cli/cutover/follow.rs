@@ -280,7 +280,7 @@ impl Setup {
             preview.problems.extend(standby.problems);
         }
         if let Some(patroni) = &self.patroni {
-            preview.problems.extend(patroni.durability_problem(side, spec));
+            preview.problems.extend(patroni.durability_problem(&side.status.members, spec));
             if data
                 .parameters
                 .get("shared_preload_libraries")

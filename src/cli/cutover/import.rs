@@ -147,7 +147,9 @@ pub(super) async fn verify(
     let (spec, _) = side.spec().await?;
     let mut problems = weaker_settings(&spec, &data);
     problems.extend(checks::outdated_settings(local, side, &spec, &primary.session).await?);
-    problems.extend(patroni.and_then(|patroni| patroni.durability_problem(side, &spec)));
+    problems.extend(
+        patroni.and_then(|patroni| patroni.durability_problem(&side.status.members, &spec)),
+    );
     if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
         problems.push(CHANGED.to_owned());
     }

@@ -186,8 +186,8 @@ impl Patroni {
     }
 
     /// Returns a problem if the cluster could lose commits that Patroni would keep.
-    pub fn durability_problem(&self, side: &CutoverSide, spec: &ClusterSpec) -> Option<String> {
-        let zones: BTreeSet<_> = side.status.members.iter().map(|m| m.zone.as_str()).collect();
+    pub fn durability_problem(&self, members: &[v1::Member], spec: &ClusterSpec) -> Option<String> {
+        let zones: BTreeSet<_> = members.iter().map(|m| m.zone.as_str()).collect();
         let spans_zones = zones.len() > 1 && !zones.contains("") && spec.wants_cross_zone_commits();
         if self.commits_across_sites && !spans_zones {
             let text = "Patroni's synchronous_cross_site makes commits wait for another site, and \
