@@ -412,6 +412,43 @@ mod tests {
     }
 
     #[test]
+    fn commits_across_sites_need_a_synchronous_standby_in_another_zone() {
+        let patroni = Patroni {
+            api: PatroniApi::new(&parse_url("unused").unwrap(), &ApiCredentials::default())
+                .unwrap(),
+            urls: Vec::new(),
+            members: Vec::new(),
+            config: Value::Null,
+            has_schedule: false,
+            commits_across_sites: true,
+        };
+        let spec =
+            ClusterSpec { synchronous: SynchronousMode::Quorum, ..ClusterSpec::new(Vec::new()) };
+        for (zones, nofailover, is_refused) in [
+            (["a", "a", "b"], "", false),
+            (["a", "a", "b"], "n1", false),
+            (["", "", ""], "", true),
+            (["a", "a", "a"], "", true),
+            (["a", "", "b"], "", true),
+            (["a", "a", "b"], "n2", true),
+        ] {
+            let members = [0, 1, 2].map(|at: usize| {
+                let (name, zone) = (format!("n{at}"), zones[at].to_owned());
+                let mut member = v1::Member { name, zone, ..Default::default() };
+                member.tags.get_or_insert_default().nofailover = member.name == nofailover;
+                member
+            });
+            let problem = patroni.durability_problem(&members, &spec);
+            assert_eq!(problem.is_some(), is_refused, "{zones:?}, nofailover: {nofailover}");
+        }
+    }
+
+    #[test]
+    fn quorum_mode_is_recognized_in_any_case() {
+        assert!(is_on(&json!("Quorum")));
+    }
+
+    #[test]
     fn rules_for_a_role_are_found() {
         let config =
             json!({"postgresql": {"pg_hba": [], "pg_hba_primary": ["local all all peer"]}});

@@ -11,6 +11,14 @@ use super::translate::translate;
 use crate::failure::Failure;
 
 fn init(config: &Value, data_dir: &str) -> Result<(String, [Config; 2]), Failure> {
+    init_with(config, data_dir, &[])
+}
+
+fn init_with(
+    config: &Value,
+    data_dir: &str,
+    flags: &[String],
+) -> Result<(String, [Config; 2]), Failure> {
     let cluster = json!({"scope": "15/shop", "members": [
         {"name": "DB1.example", "role": "leader", "host": "10.0.0.1", "port": 5433, "site": "east"},
         {"name": "db2", "role": "replica", "host": "db2", "api_url": "http://db2:8009/patroni",
@@ -24,7 +32,9 @@ fn init(config: &Value, data_dir: &str) -> Result<(String, [Config; 2]), Failure
     }});
     let source = translate(&cluster, config, &[file], None)?;
     let (dir, report) = (tempfile::tempdir().unwrap(), source.report());
-    let args = TestCommand::parse_from(["init", "--from-patroni=unused"]).args;
+    let line =
+        ["init", "--from-patroni=unused"].into_iter().chain(flags.iter().map(String::as_str));
+    let args = TestCommand::parse_from(line).args;
     let out = dir.path().join("out");
     run(&InitArgs { out: out.clone(), ..args }.with_source(source))?;
     assert_eq!(std::fs::read_to_string(out.join("db2/superuser.password")).unwrap(), "hunter2\n");
@@ -82,6 +92,18 @@ fn guesses_and_weaker_durability_are_refused() {
     ] {
         let error = format!("{:?}", init(&config, data_dir).map(drop).unwrap_err());
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn commits_across_sites_need_zones_that_can_acknowledge_them() {
+    let config = json!({"synchronous_mode": true, "synchronous_cross_site": "remote_only"});
+    // db2 is never promoted, and so acknowledges nothing.
+    for (db2, db3, is_refused) in [("a", "b", false), ("a", "a", true), ("b", "a", true)] {
+        let zones = [("db1-example", "a"), ("db2", db2), ("db3", db3)];
+        let flags = zones.map(|(node, zone)| format!("--zone={node}={zone}"));
+        let result = init_with(&config, "/data", &flags).map(drop);
+        assert_eq!(result.is_err(), is_refused, "{flags:?}: {result:?}");
     }
 }
 
