@@ -52,7 +52,8 @@ pub(super) struct Patroni {
 }
 
 fn is_on(value: &Value) -> bool {
-    text(value).is_some_and(|word| word == "quorum" || parse_bool(&word) == Some(true))
+    text(value)
+        .is_some_and(|word| word.eq_ignore_ascii_case("quorum") || parse_bool(&word) == Some(true))
 }
 
 /// Returns a problem if an asynchronous failover could lose more with `spec` than under Patroni.
