@@ -11,7 +11,7 @@ use quorate_domain::state::adoption::{AdoptableData, LastRole, import};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_driver::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use quorate_postgres::data_dir::adopt::remote;
-use quorate_types::{Epoch, Tags};
+use quorate_types::{Epoch, MemberName, Tags};
 
 use super::checks;
 use super::patroni::Patroni;
@@ -105,19 +105,21 @@ pub(super) async fn read_primary(
     Ok(data)
 }
 
-pub(super) fn tag_problem(side: &CutoverSide, quorum: u32) -> Option<String> {
-    let with_tags = |member: &quorate_pb::v1::Member| {
-        let listed = member.tags.clone().unwrap_or_default();
-        let tags = Tags {
-            nofailover: listed.nofailover,
-            nosync: listed.nosync,
-            delay_ms: listed.delay_ms,
-            replicatefrom: listed.replicatefrom.parse().ok(),
-            ..Tags::default()
-        };
-        Some((member.name.parse().ok()?, tags))
+/// Returns a member's name, and the tags that decide whether it acknowledges commits.
+pub(super) fn name_and_tags(member: &quorate_pb::v1::Member) -> Option<(MemberName, Tags)> {
+    let listed = member.tags.clone().unwrap_or_default();
+    let tags = Tags {
+        nofailover: listed.nofailover,
+        nosync: listed.nosync,
+        delay_ms: listed.delay_ms,
+        replicatefrom: listed.replicatefrom.parse().ok(),
+        ..Tags::default()
     };
-    let members: Vec<_> = side.status.members.iter().filter_map(with_tags).collect();
+    Some((member.name.parse().ok()?, tags))
+}
+
+pub(super) fn tag_problem(side: &CutoverSide, quorum: u32) -> Option<String> {
+    let members: Vec<_> = side.status.members.iter().filter_map(name_and_tags).collect();
     import::tag_problem(&members, quorum)
 }
 

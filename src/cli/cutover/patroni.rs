@@ -3,7 +3,6 @@
 //! The setting is in Patroni's DCS, so it holds for all members and across restarts. Stopping
 //! PostgreSQL would not do: Patroni starts it again as a primary.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use quorate_config::Address;
@@ -11,9 +10,11 @@ use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
+use quorate_types::{MemberName, Tags};
 use reqwest::Url;
 use serde_json::{Value, json};
 
+use super::import::name_and_tags;
 use super::patroni_api::{
     ACCESS_HINT, ApiCredentials, PatroniApi, is_nofailover, max_lag_bytes, parse_url, read_yaml,
     text,
@@ -76,6 +77,24 @@ pub(crate) fn commits_across_sites(cluster: &Value, config: &Value) -> bool {
     is_on(&config["synchronous_mode"])
         && ["remote_only", "prefer_remote"].contains(&mode.as_str())
         && members.any(|member| !member["site"].is_null())
+}
+
+/// Checks whether the commits of every possible primary would wait for another zone. The last field of
+/// a member is its zone, or empty.
+pub(crate) fn commits_across_zones(
+    members: &[(MemberName, Tags, String)],
+    spec: &ClusterSpec,
+) -> bool {
+    let needed = spec.write_quorum_min.max(1) as usize;
+    let mut primaries = members.iter().filter(|(_, tags, _)| tags.is_promotable()).peekable();
+    spec.wants_cross_zone_commits()
+        && primaries.peek().is_some()
+        && primaries.all(|(primary, _, zone)| {
+            let outside = members.iter().filter(|(_, tags, other)| {
+                !other.is_empty() && other != zone && tags.may_acknowledge(primary)
+            });
+            !zone.is_empty() && outside.count() >= needed
+        })
 }
 
 /// Returns the keys of the dynamic configuration that have access rules.
@@ -188,12 +207,14 @@ impl Patroni {
 
     /// Returns a problem if the cluster could lose commits that Patroni would keep.
     pub fn durability_problem(&self, members: &[v1::Member], spec: &ClusterSpec) -> Option<String> {
-        let zones: BTreeSet<_> = members.iter().map(|m| m.zone.as_str()).collect();
-        let spans_zones = zones.len() > 1 && !zones.contains("") && spec.wants_cross_zone_commits();
-        if self.commits_across_sites && !spans_zones {
+        let placed = members.iter().filter_map(|member| {
+            name_and_tags(member).map(|(name, tags)| (name, tags, member.zone.clone()))
+        });
+        if self.commits_across_sites && !commits_across_zones(&Vec::from_iter(placed), spec) {
             let text = "Patroni's synchronous_cross_site makes commits wait for another site, and \
-                        the cluster's would not; set zone in each hanode.toml and keep \
-                        cross_zone_commit on, or remove the key with `patronictl edit-config`";
+                        the cluster's would not; set zone in each hanode.toml, have members without \
+                        nofailover, nosync, delay_ms or replicatefrom in two zones, and keep \
+                        cross_zone_commit on; or remove the key with `patronictl edit-config`";
             return Some(text.to_owned());
         }
         lag_problem(&self.config, spec)

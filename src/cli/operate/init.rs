@@ -181,18 +181,15 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         true => with_answers(args, &nodes, &mut confirm::read_line)?,
         false => args.clone(),
     };
-    if args.source.as_ref().is_some_and(|it| it.commits_across_sites) && !args.setup.has_zones() {
-        return Err(Failure::refused(
-            "cannot translate synchronous_cross_site without weakening it: the nodes have no zones",
-            "give each node its site with --zone NODE=ZONE",
-        ));
-    }
     let copied = args.setup.check(&nodes)?;
     let files = nodes
         .iter()
         .enumerate()
         .map(|(at, node)| Ok((node, validated_config(args, &nodes, at)?)))
         .collect::<Result<Vec<_>, Failure>>()?;
+    if args.source.as_ref().is_some_and(|it| it.commits_across_sites) {
+        zones::require_cross_zone_commits(files.iter().map(|(_, text)| text.as_str()))?;
+    }
     if args.out.exists() {
         return Err(Failure::refused(
             format!("--out: {} already exists", args.out.display()),
@@ -320,10 +317,13 @@ fn prompt_for_nodes() -> Result<Vec<InitNode>, Failure> {
 /// Renders the configuration of one node and checks that `hanode` accepts it.
 fn validated_config(args: &InitArgs, nodes: &[InitNode], this: usize) -> Result<String, Failure> {
     let text = config_file(args, nodes, this);
-    match Config::parse(&text, Path::new("/etc/quorate/hanode.toml")) {
-        Ok(_) => Ok(text),
-        Err(error) => Err(Failure::Usage(error.to_string())),
-    }
+    parse_config(&text)?;
+    Ok(text)
+}
+
+fn parse_config(text: &str) -> Result<Config, Failure> {
+    Config::parse(text, Path::new("/etc/quorate/hanode.toml"))
+        .map_err(|error| Failure::Usage(error.to_string()))
 }
 
 fn quoted(text: &str) -> String {

@@ -73,10 +73,6 @@ impl SetupOptions {
         self.backup.files()
     }
 
-    pub(super) fn has_zones(&self) -> bool {
-        !self.zones.is_empty()
-    }
-
     /// Renders the top-level option `zone` of a node, if it has one.
     pub(super) fn zone_line(&self, nodes: &[InitNode], node: &InitNode) -> String {
         let zone = zones::parse(&self.zones, nodes).ok().and_then(|mut all| all.remove(&node.name));

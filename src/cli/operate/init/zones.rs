@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_types::ZoneName;
 
-use super::{Ask, InitNode};
+use super::{Ask, InitNode, parse_config};
+use crate::cutover::patroni::commits_across_zones;
 use crate::failure::Failure;
 
 /// Parses the values of `--zone` into the zone of each node. Either all nodes have one or none.
@@ -34,6 +35,29 @@ pub(super) fn parse(
         Some(InitNode { name, .. }) => Err(Failure::Usage(format!(
             "node {name} has no zone, although other nodes do: add --zone {name}=ZONE"
         ))),
+    }
+}
+
+/// Refuses node files with which some primary's commits would not wait for another zone.
+pub(super) fn require_cross_zone_commits<'a>(
+    files: impl Iterator<Item = &'a str>,
+) -> Result<(), Failure> {
+    let (mut members, mut specs) = (Vec::new(), Vec::new());
+    for text in files {
+        let node = parse_config(text)?;
+        let zone = node.zone.as_ref().map_or("", ZoneName::as_str);
+        members
+            .extend(node.members.iter().map(|m| (m.name.clone(), m.tags.clone(), zone.to_owned())));
+        specs.extend(node.clusters.values().cloned());
+    }
+    match specs.first().is_some_and(|spec| commits_across_zones(&members, spec)) {
+        true => Ok(()),
+        false => Err(Failure::refused(
+            "cannot translate synchronous_cross_site without weakening it: a primary would have no \
+             synchronous standby in another zone",
+            "give each node its site with --zone NODE=ZONE; two zones need a member that has none \
+             of nofailover, nosync, replicatefrom and a replay delay",
+        )),
     }
 }
 
