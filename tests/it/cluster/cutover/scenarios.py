@@ -861,6 +861,10 @@ def quorate_source():
         f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote")
     )
     print(run("n1", follow))
+    # A trust rule for all users would admit a site's role that no rule names.
+    for host in ("pg1", "n1"):
+        rules = str(access_rules(host))
+        assert "quorate_site_east" in rules and "quorate_site_west" in rules, rules
     set_access_rules("pg1", ["host all leaver all reject", *access_rules("pg1")])
     refused("n1", f"{promote} --dry-run", "access rules have changed")
     run("pg1", "hactl config set --yes ssl_min_protocol_version=TLSv1.3")
