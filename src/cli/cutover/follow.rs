@@ -229,7 +229,7 @@ impl Setup {
             self.preview.warnings.extend(weakened_from_cluster(spec, &theirs));
             (spec.hba, spec.ident) = (theirs.hba, theirs.ident);
             spec.encryption_required |= theirs.encryption_required;
-            quorate::admit(spec, other).await?;
+            quorate::admit(spec, side, other).await?;
             self.config.manager.remove(RULES_KEY);
         } else if primary.state.is_member {
             // Our passwords for the internal roles would lock its own members out.

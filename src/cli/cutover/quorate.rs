@@ -64,16 +64,23 @@ pub(super) fn role_of(side: &CutoverSide) -> String {
     format!("{SITE_ROLE_PREFIX}{name:.50}").to_ascii_lowercase()
 }
 
-/// Adds the rules for the members of `follower`.
-pub(super) async fn admit(spec: &mut ClusterSpec, follower: &CutoverSide) -> Result<(), Failure> {
+/// Adds the rules for the members of both sites. Both roles exist in each, and one that no rule names
+/// would need no password under a `trust` rule for all users.
+pub(super) async fn admit(
+    spec: &mut ClusterSpec,
+    follower: &CutoverSide,
+    source: &CutoverSide,
+) -> Result<(), Failure> {
     // Without rules, every role may log in with its password, but not for replication.
     if spec.hba.is_empty() {
         spec.hba = quorate_postgres::data_dir::adopt::DEFAULT_RULES.map(str::to_owned).into();
     }
-    let ips = follower.member_ips().await?;
-    let mut rules = access::member_rules(&role_of(follower), &ips, spec.encryption_required);
-    rules.retain(|rule| !spec.hba.contains(rule));
-    spec.hba.splice(..0, rules);
+    for side in [follower, source] {
+        let ips = side.member_ips().await?;
+        let mut rules = access::member_rules(&role_of(side), &ips, spec.encryption_required);
+        rules.retain(|rule| !spec.hba.contains(rule));
+        spec.hba.splice(..0, rules);
+    }
     Ok(())
 }
 
@@ -86,11 +93,7 @@ pub(super) async fn prepare(
     let verifier = primary.password_verifier(REPLICATION_USER).await?.unwrap_or_default();
     primary.create_follower_role(&role_of(source), &verifier).await?;
     let (mut spec, revision) = source.spec().await?;
-    admit(&mut spec, follower).await?;
-    if follower.status.standby.is_some() {
-        // The follower gets its rules from the source, through the repositories.
-        admit(&mut spec, source).await?;
-    }
+    admit(&mut spec, follower, source).await?;
     source.update_spec(&spec, revision).await
 }
 
@@ -285,7 +288,7 @@ async fn successor_spec(
             .push(format!("set encryption_required in control plane {} too", new.control_plane));
     }
     checks::refuse_any(&problems)?;
-    admit(&mut own, old).await?;
+    admit(&mut own, new, old).await?;
     Ok(SuccessorSpec { source_revision, merged: (own, revision) })
 }
 
