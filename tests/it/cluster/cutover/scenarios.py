@@ -331,11 +331,13 @@ def patroni_recovery_settings():
     assert len(primaries(OLD + NEW)) == len(primaries(OLD)) == 1
 
 
-def start_quorate(nodes, options, nofailover=()):
+def start_quorate(nodes, options, nofailover=(), drain_ms=None):
     listed = " ".join(f"--node {host}={ADDRESSES[host]}" for host in nodes)
     run(nodes[0], "(umask 077; echo secret >password)")
     run(nodes[0], f"hactl init --superuser-password-file password --proxy {listed} {options}")
     run(nodes[0], f"sed -i '/^listen_addresses/a failover_priority = 9' quorate-nodes/{nodes[-1]}/hanode.toml")
+    if drain_ms:
+        run(nodes[0], f"sed -i '/^pool_size/a drain_ms = {drain_ms}' quorate-nodes/*/hanode.toml")
     for host in nofailover:
         run(nodes[0], f"sed -i '/^listen_addresses/a nofailover = true' quorate-nodes/{host}/hanode.toml")
     for host in nodes:
@@ -899,7 +901,7 @@ def slow_demotion():
     east, west = ["pg1", "pg2"], ["n1", "n2"]
     hosts.create(*east, *west)
     start_quorate(east, "--open --control-plane east")
-    start_quorate(west, "--follow --closed --control-plane west")
+    start_quorate(west, "--follow --closed --control-plane west", drain_ms=5000)
     until("the source accepts writes", lambda: any(try_sql(host, SCHEMA) == [] for host in east))
     until("its standby is cloned", lambda: all(try_sql(host, "TABLE ledger") == [] for host in east))
     (ROOT / "east.toml").write_text('endpoints = ["10.0.0.1:7400", "10.0.0.2:7400"]')
@@ -908,6 +910,24 @@ def slow_demotion():
     until("a cutover is possible", lambda: attempt("n1", f"{promote} --dry-run")[0])
     (primary,) = primaries(east)
     (standby,) = set(east) - {primary}
+
+    def current_round():
+        return int(json.loads(run("n1", "hactl status -o json 2>/dev/null || true"))["clusters"][0]["source"]["round"])
+
+    print("-- a command that is suspended until its hold has expired leaves the source alone")
+    # The hold waits for this transaction.
+    client = Connection("n1", 6432, "app")
+    client.query("BEGIN; SELECT 1")
+    before = current_round()
+    suspended = hosts.start("n1", f"exec {promote} --max-pause 10s")
+    until("the hold begins", lambda: current_round() > before)
+    suspended.send_signal(signal.SIGSTOP)
+    until("the hold expires", lambda: current_round() > before + 1)
+    del client
+    suspended.send_signal(signal.SIGCONT)
+    print(suspended.communicate(timeout=400)[0], end="")
+    assert primaries(east + west) == [primary]
+
     sql(standby, "SELECT pg_wal_replay_pause()")
     sql(primary, "INSERT INTO ledger VALUES (1)")
 
