@@ -387,16 +387,17 @@ pub(super) async fn await_members(
     side.await_ready(&v1::ChangeSourceRequest { dry_run, ..hold_request(side, options) }).await
 }
 
-/// Holds the proxies' clients, demotes the source, and waits for the cluster's primary. `demote`
-/// returns the LSN and timeline at which the source's WAL ends, or empty values if it does not know.
+/// Holds the proxies' clients, demotes the source, and waits for the cluster's primary. `demote` gets
+/// the hold's round, and returns the LSN and timeline at which the source's WAL ends, or empty values
+/// if it does not know.
 pub(super) async fn cut_over(
     side: &mut CutoverSide,
     options: &CutoverOptions,
-    demote: impl AsyncFnOnce(&CutoverSide) -> Result<(String, u64), Failure>,
+    demote: impl AsyncFnOnce(&mut CutoverSide, u64) -> Result<(String, u64), Failure>,
 ) -> Result<(), Failure> {
     await_members(side, options, false).await?;
     let round = hold(side, options, None).await?;
-    let end = demote(side).await;
+    let end = demote(side, round).await;
     finish(side, round, end).await
 }
 

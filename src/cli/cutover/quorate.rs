@@ -203,10 +203,14 @@ async fn hand_over(
     check: &FinalCheck,
 ) -> Result<(), Failure> {
     let mut was_slow = false;
-    let outcome = promote::cut_over(new, options, async |new: &CutoverSide| {
+    let outcome = promote::cut_over(new, options, async |new: &mut CutoverSide, hold: u64| {
         let started = Instant::now();
+        // The other control plane cannot tell that the hold has ended.
+        new.require_round(hold).await?;
         demote::release(old, options).await?;
-        was_slow = started.elapsed() > options.max_pause / 2;
+        // The clock stops while the machine is suspended.
+        was_slow =
+            started.elapsed() > options.max_pause / 2 || new.require_round(hold).await.is_err();
         final_wal(old, new, local, check).await
     })
     .await;
@@ -215,7 +219,7 @@ async fn hand_over(
         return outcome;
     }
     let round = old.source().round;
-    promote::cut_over(new, options, async |new: &CutoverSide| {
+    promote::cut_over(new, options, async |new: &mut CutoverSide, _: u64| {
         old.require_round(round).await?;
         final_wal(old, new, local, check).await
     })
