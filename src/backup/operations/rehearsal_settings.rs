@@ -160,3 +160,18 @@ fn render_hba(rules: &[String]) -> String {
     let rules = if rules.is_empty() { DEFAULT_RULE.to_owned() } else { rules.join("\n") };
     format!("local all all trust\n{rules}\n")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trust_rule_admits_no_internal_role() {
+        let trust = "host all all 10.0.0.0/8 trust";
+        let text = render_hba(&[trust.to_owned()]);
+        let (before, _) = text.split_once(trust).unwrap();
+        assert!(before.contains(r#""quorate_agent" all reject"#), "{text}");
+        let password = r#""quorate_replication","quorate_rewind" 10.0.0.0/8 scram-sha-256"#;
+        assert!(before.contains(password), "{text}");
+    }
+}
