@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_domain::state::ClusterSpec;
 use quorate_host::fs;
-use quorate_postgres::config::{conf, tls};
+use quorate_postgres::config::{conf, hba, tls};
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::LocalTarget;
@@ -157,8 +157,9 @@ pub(crate) fn raise_limits(
 /// Builds `pg_hba.conf` for a standby cluster member. Only this node reaches the Unix socket, so a
 /// leading `trust` rule overrides the operator's `local` rules.
 fn render_hba(rules: &[String]) -> String {
-    let rules = if rules.is_empty() { DEFAULT_RULE.to_owned() } else { rules.join("\n") };
-    format!("local all all trust\n{rules}\n")
+    let default = [DEFAULT_RULE.to_owned()];
+    let rules = if rules.is_empty() { &default[..] } else { rules };
+    format!("local all all trust\n{}", hba::render_operator_rules(rules))
 }
 
 #[cfg(test)]

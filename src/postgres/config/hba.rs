@@ -19,6 +19,9 @@ const SUPERUSER_IDENT_MAP: &str = "quorate_superuser";
 /// that the password can be tested. No such database has to exist.
 pub const PASSWORD_TEST_DATABASE: &str = "quorate_password_test";
 
+/// The replication user and the rewind user, which are the same in every cluster.
+pub(crate) const MEMBER_ROLES: [&str; 2] = ["quorate_replication", "quorate_rewind"];
+
 /// Error for an invalid `pg_hba.conf` rule, `pg_ident.conf` line or member address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {why}")]
@@ -127,17 +130,24 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     if rules.admits != Admission::All {
         text.push_str(&(reject_rules().join("\n") + "\n"));
     }
-    let own = [rules.replication.as_str(), rules.rewind.as_str()];
-    let roles = password_roles(own, operator.iter().map(String::as_str));
     for (i, rule) in operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
             return Err(Error { what: format!("pg_hba.conf rule {}", i + 1), why });
         }
-        text.extend(require_password(rule, &roles));
-        text.push_str(rule);
-        text.push('\n');
     }
+    text.push_str(&with_password_rules([&rules.replication, &rules.rewind], operator));
     Ok(text)
+}
+
+/// Renders the operator's rules alone, so that they admit no internal role that a member would not.
+pub fn render_operator_rules(operator: &[String]) -> String {
+    format!("{}\n{}", agent_rejections().join("\n"), with_password_rules(MEMBER_ROLES, operator))
+}
+
+fn with_password_rules(own: [&str; 2], operator: &[String]) -> String {
+    let roles = password_roles(own, operator.iter().map(String::as_str));
+    let lines = |rule: &String| require_password(rule, &roles).unwrap_or_default() + rule + "\n";
+    operator.iter().map(lines).collect()
 }
 
 fn superuser_peer_rules(superuser: &str) -> [String; 2] {
@@ -189,8 +199,8 @@ fn password_roles<'a>(own: [&str; 2], operator: impl Iterator<Item = &'a str>) -
 
 /// Returns the rules that reject all internal roles, for a server that is in no cluster. `content` is
 /// its `pg_hba.conf`.
-pub(crate) fn internal_role_rejections(own: [&str; 2], content: &str) -> [String; 2] {
-    let (start, roles) = (rejection_start(), password_roles(own, content.lines()));
+pub(crate) fn internal_role_rejections(content: &str) -> [String; 2] {
+    let (start, roles) = (rejection_start(), password_roles(MEMBER_ROLES, content.lines()));
     [format!("local {start}{roles} reject"), format!("host {start}{roles} all reject")]
 }
 

@@ -27,8 +27,6 @@ use crate::tools::controldata::FLOOR_SETTINGS;
 pub const PORT: &str = "5432";
 /// Name of the PostgreSQL superuser, which is the same in every cluster.
 pub const SUPERUSER: &str = "postgres";
-const REPLICATION: &str = "quorate_replication";
-const REWIND: &str = "quorate_rewind";
 
 const MAIN: &str = "postgresql.conf";
 const BASE: &str = "postgresql.base.conf";
@@ -368,8 +366,7 @@ fn plan(
         .map(|name| format!("{IDENT_MAP}\"{}\" \"{SUPERUSER}\"", name.replace('"', "\"\"")));
     let old_rules = read(HBA)?;
     // One of the operator's rules may trust all users.
-    let [local, host] =
-        hba::internal_role_rejections([REPLICATION, REWIND], &String::from_utf8_lossy(&old_rules));
+    let [local, host] = hba::internal_role_rejections(&String::from_utf8_lossy(&old_rules));
     let rules = replace_rules(&old_rules, &[HBA_RULE.to_owned(), local, host], |line| {
         is_restore_rule(line) || is_member_rule(line)
     });
@@ -452,7 +449,8 @@ impl<F: ConfigFiles> Inliner<'_, F> {
 /// Whether a line of `pg_hba.conf` is one that Quorate generates to admit its agent or the other
 /// cluster members.
 pub(crate) fn is_member_rule(line: &str) -> bool {
-    hba::is_generated_rule(line, SUPERUSER, REPLICATION, REWIND)
+    let [replication, rewind] = hba::MEMBER_ROLES;
+    hba::is_generated_rule(line, SUPERUSER, replication, rewind)
 }
 
 /// Whether a line of `pg_hba.conf` is one that [`convert`] adds.
