@@ -75,8 +75,12 @@ pub(super) async fn admit(
     if spec.hba.is_empty() {
         spec.hba = quorate_postgres::data_dir::adopt::DEFAULT_RULES.map(str::to_owned).into();
     }
-    for side in [follower, source] {
-        let ips = side.member_ips().await?;
+    // The source's members need no access yet, so one whose name is gone must not block the command.
+    let source_ips = match source.member_ips().await {
+        Err(_) if spec.hba.iter().any(|rule| rule.contains(&role_of(source))) => Vec::new(),
+        ips => ips?,
+    };
+    for (side, ips) in [(follower, follower.member_ips().await?), (source, source_ips)] {
         let mut rules = access::member_rules(&role_of(side), &ips, spec.encryption_required);
         rules.retain(|rule| !spec.hba.contains(rule));
         spec.hba.splice(..0, rules);
@@ -292,7 +296,7 @@ async fn successor_spec(
             .push(format!("set encryption_required in control plane {} too", new.control_plane));
     }
     checks::refuse_any(&problems)?;
-    admit(&mut own, new, old).await?;
+    admit(&mut own, old, new).await?;
     Ok(SuccessorSpec { source_revision, merged: (own, revision) })
 }
 
