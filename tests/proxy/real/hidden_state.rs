@@ -265,6 +265,43 @@ async fn a_seed_from_stored_code_stays_with_its_client() {
             }
             assert_eq!(numbers[0], numbers[1], "{sql}");
         }
+        assert_only_seeded_sessions_end(&pooled).await;
+    }
+}
+
+/// No query returns a seed, so it cannot move in a switchover or in a failover.
+async fn assert_only_seeded_sessions_end(pooled: &PoolFixture) {
+    let objects = "CREATE TABLE plants (seed text); GRANT ALL ON plants TO app; \
+        CREATE FUNCTION sow() RETURNS void LANGUAGE sql AS $$UPDATE plants SET seed = 'resetseed'$$";
+    pooled.administer(objects).await;
+    for epoch in [1, 2] {
+        let mut seeded = Vec::new();
+        for port in [pooled.port, pooled.proxy.rw] {
+            for sql in [
+                "SELECT setseed(0.5)",
+                "BEGIN; SET LOCAL seed = 0.5; ROLLBACK",
+                "SELECT set_config('seed', '0.5', true)",
+                "SELECT seed()",
+                "TABLE seeds",
+            ] {
+                let client = connect_app(port).await;
+                run(&client, sql).await;
+                seeded.push((client, format!("{sql}, {port}, epoch {epoch}")));
+            }
+        }
+        run(&seeded[5].0, "DISCARD ALL").await;
+        let other = connect_app(pooled.proxy.rw).await;
+        run(&other, "SELECT random(); UPDATE plants SET seed = 'a'").await;
+        if epoch == 1 {
+            run(&other, "SELECT sow(), 'setseed(1)'").await;
+            switch_over(pooled, epoch).await;
+        } else {
+            pooled.proxy.set_routes(routes_with_primary(epoch + 1, &pooled.primary.endpoint()));
+        }
+        for (client, what) in &seeded {
+            assert_ends(client, what).await;
+        }
+        run(&other, "SELECT").await;
     }
 }
 
