@@ -25,6 +25,7 @@ use super::statements::{
 use crate::reasons::{DiscardReason, PinReason};
 use crate::session::snapshot::{ALTERED_REASON, IS_ALTERED, TRANSACTION_SETTINGS};
 use crate::sql::prepared;
+use crate::sql::session_tracker::SEEDED;
 use crate::sql::statement_effects::BOUND_TO_BACKEND;
 use crate::sql::stored_settings::{Effect, TRIGRAM_LIMIT};
 
@@ -319,8 +320,11 @@ impl Inspection<'_> {
         session.mobility = match (pin, session.sticky_reason()) {
             (Some((reason, text)), _) => Mobility::Pinned(reason, text),
             // On a standby that would keep the client from writing.
-            (None, Some(reason)) if self.server.epoch.is_some() => Mobility::Sticky(reason),
-            (None, _) => Mobility::Free,
+            (None, _) if self.server.epoch.is_none() => Mobility::Free,
+            (None, _) if session.trace.is_seeded => {
+                Mobility::Pinned(PinReason::Seed, SEEDED.to_owned())
+            }
+            (None, reason) => reason.map_or(Mobility::Free, Mobility::Sticky),
         };
     }
 

@@ -24,6 +24,7 @@ use crate::message_stream::MessageStream;
 use crate::pool::{DatabaseScans, UnseenCode};
 use crate::routing::cluster::ClusterHandle;
 use crate::session::{DedicatedSession, MigrationState, ProxyPort, wait_for_epoch_end};
+use crate::sql::session_tracker::SEEDED;
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
 use crate::sql::statement_effects::BOUND_TO_BACKEND;
 use crate::sql::stored_settings::{Effect, StoredSettings};
@@ -225,6 +226,9 @@ pub(super) async fn verify(
     }
     if stored.had_ever(&Effect::BindsBackend, &names.mentions) {
         return Err(unmovable(BOUND_TO_BACKEND));
+    }
+    if stored.had_ever(&Effect::Seeds, &names.mentions) {
+        return Err(unmovable(SEEDED));
     }
     match names.is_captured(stored) {
         true => Ok(()),

@@ -156,6 +156,13 @@ pub(crate) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
     }
 }
 
+/// Checks for a call of `setseed` that is not just part of a value or a comment.
+pub(super) fn calls_setseed(text: &[u8], depth: u8) -> bool {
+    let mut is_found = false;
+    for_each_key(text, depth, &mut |key| is_found |= key == Key::new(b'f', b"setseed"));
+    is_found
+}
+
 #[derive(Debug, Clone)]
 struct Mention {
     key: Key,

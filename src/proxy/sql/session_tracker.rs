@@ -10,10 +10,13 @@ use quorate_pgwire::sql::{lexers, split_cstring, truncate_name};
 
 use crate::reasons::PinReason;
 use crate::sql::last_statement::LastStatement;
-use crate::sql::mentions::Key;
+use crate::sql::mentions::{Key, calls_setseed};
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
 use crate::sql::statement_effects::{BOUND_TO_BACKEND, StatementEffect};
-use crate::sql::stored_settings::LOCK_FUNCTIONS;
+use crate::sql::stored_settings::{LOCK_FUNCTIONS, SETSEED};
+
+/// Why a session with a random seed cannot move. No query returns the generator's state.
+pub(crate) const SEEDED: &str = "it has set a random seed";
 
 /// The OID of `set_config`.
 const SET_CONFIG: u32 = 2078;
@@ -35,7 +38,8 @@ pub(crate) struct SessionTracker {
     has_old_unnamed: bool,
     /// Reason why the session cannot migrate, for state that no query reveals.
     pub(crate) pin_reason: Option<(PinReason, &'static str)>,
-    /// Whether the session has called `setseed`.
+    /// Whether a pooled session may have set a seed. Unlike [`SettingNames::sets_seed`], this
+    /// includes stored code, and a call in a string that a function could execute.
     pub(crate) is_seeded: bool,
     /// The current transaction may have used a sequence.
     pub(crate) advanced_sequence: bool,
@@ -117,6 +121,7 @@ impl SessionTracker {
         (self.is_dirty, self.may_commit) = (true, true);
         match body.first_chunk().copied().map(u32::from_be_bytes) {
             Some(SET_CONFIG) => self.names.computes_name = true,
+            Some(SETSEED) => self.names.sets_seed = true,
             Some(oid) if LOCK_FUNCTIONS.contains(&oid) => self.outlasts_rollback = true,
             Some(..FIRST_USER_OID) => {}
             _ => self.names.mentions.insert(Key::ANYTHING, false),
@@ -292,6 +297,7 @@ impl SessionTracker {
         if effect.names_statements {
             self.names.scan_execute(text);
         }
+        self.names.sets_seed |= effect.seeds && calls_setseed(text, 0);
         if effect.changes_session || effect.reads_setting {
             self.names.scan(text, statement);
             self.check_names();
@@ -304,8 +310,11 @@ impl SessionTracker {
         }
     }
 
-    /// Pins the session for its settings. That pin can be withdrawn, so it must replace no other.
+    /// Pins the session for its settings. Such a pin can be withdrawn, so it must replace no other.
     pub(crate) fn check_names(&mut self) {
+        if self.names.sets_seed {
+            self.pin_reason.get_or_insert((PinReason::Seed, SEEDED));
+        }
         if self.names.computes_name {
             self.pin_reason.get_or_insert((PinReason::UnknownSetting, COMPUTED_NAME));
         }

@@ -64,6 +64,8 @@ pub(crate) struct SettingNames {
     changing_path: BTreeSet<Box<[u8]>>,
     /// Whether the client's own text has changed one of [`SUPERUSER_ONLY`].
     pub(crate) changes_superuser_only: bool,
+    /// Whether the client's own text has set the random seed. Not even `DISCARD ALL` undoes that.
+    pub(crate) sets_seed: bool,
     /// Whether the client's own text may have changed a setting with a computed name.
     pub(crate) computes_name: bool,
     /// The same for a change that ended with its transaction.
@@ -156,6 +158,7 @@ impl SettingNames {
             SUPERUSER_ONLY.iter().any(|name| found.changed.contains(*name));
         self.changes_parsing |= found.changes_parsing;
         self.changes_path |= found.changes_path;
+        self.sets_seed |= found.sets_seed;
         self.has_changed_constants |= found.changes_constants();
         self.is_changing_constants |= found.changes_constants()
             || found.computes_name

@@ -50,6 +50,8 @@ pub(crate) struct SettingUse {
     pub(crate) changes_parsing: bool,
     /// It may change `search_path`, even if only for the transaction.
     pub(crate) changes_path: bool,
+    /// It changes `seed`. Even a local change outlasts the transaction.
+    pub(crate) sets_seed: bool,
     /// It changes a setting with a computed name beyond the transaction.
     pub(crate) computes_name: bool,
     /// It changes a setting with a computed name for the transaction only.
@@ -161,6 +163,7 @@ impl SettingUse {
                     && AFFECT_PARSING_REPORTED.contains(&name)
         });
         self.changes_path |= matches!(name.as_deref(), Some("search_path" | "schema" | ""));
+        self.sets_seed |= name.as_deref() == Some("seed");
         self.changed.extend(name.clone().filter(|_| !is_local));
         name
     }

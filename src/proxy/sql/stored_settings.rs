@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::task::coop::consume_budget;
 
 use super::function_body::{executes_argument, has_relative_time, keeps_state, unqualified_types};
-use super::mentions::{Key, Mentions, for_each_key};
+use super::mentions::{Key, Mentions, calls_setseed, for_each_key};
 use super::setting_names::{SUPERUSER_ONLY, custom_name};
 use super::setting_use::{ALL, SettingUse, contains};
 use super::statement_effects::BINDS_BACKEND;
@@ -70,7 +70,7 @@ const BINDING_FUNCTIONS: [u32; 9] = [2172, 3779, 3786, 4220, 4221, 4222, 4223, 4
 /// The OIDs of the functions that [`scan_tree`] examines.
 const SETTING_FUNCTIONS: [u32; 3] = [2077, 2078, 3294];
 /// The OID of `setseed`.
-const SETSEED: u32 = 1599;
+pub(super) const SETSEED: u32 = 1599;
 
 static SCANS: AtomicU64 = AtomicU64::new(0);
 
@@ -151,7 +151,6 @@ impl Effect {
                 | Self::ComputesLocalName
                 | Self::HidesType
                 | Self::Resets(_)
-                | Self::Seeds
                 | Self::UsesWatchedDomain
         )
     }
@@ -197,7 +196,7 @@ impl StoredSettings {
                     stored.add_if(has("dblink_connect"), Effect::OpensDblink, key);
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
-                    stored.add_if(has("setseed"), Effect::Seeds, key);
+                    stored.add_if(has("setseed") && calls_setseed(&content, 1), Effect::Seeds, key);
                     stored.has_relative_time |= has_relative_time(&content);
                     for name in unqualified_types(&content) {
                         // The temporary schema also precedes the path of a SET clause.
@@ -314,7 +313,7 @@ impl StoredSettings {
             Effect::ChangesParsing,
             key,
         );
-        self.add_if(found.changed.contains("seed"), Effect::Seeds, key);
+        self.add_if(found.sets_seed, Effect::Seeds, key);
         self.add_if(found.changes_path, Effect::ChangesSearchPath, key);
         self.add_names(found.custom);
         for name in found.changed {

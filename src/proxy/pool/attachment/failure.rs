@@ -20,6 +20,8 @@ use crate::recovery::{
 };
 use crate::session::buffer::WriteBuffer;
 use crate::session::snapshot::unrestorable;
+use crate::sql::session_tracker::SEEDED;
+use crate::sql::stored_settings::Effect;
 use crate::stats::increment;
 
 /// Number of consecutive connections on which restoring the session state may fail before the
@@ -193,11 +195,22 @@ impl Attachment<'_> {
         self.exchange.observed.has_lasting_change || may_be_outdated
     }
 
+    /// Whether the session may have set a seed, which neither a rollback undoes nor the server
+    /// library reports.
+    fn may_have_seed(&self) -> bool {
+        let trace = &self.client.session.trace;
+        let is_from_code = self.server.catalog.latest().is_some_and(|catalog| {
+            catalog.settings.had_recently(&Effect::Seeds, &trace.names.mentions)
+        });
+        self.server.epoch.is_some() && (trace.is_seeded || trace.names.sets_seed || is_from_code)
+    }
+
     /// Returns why the session cannot continue on another connection.
     fn obstacle(&self) -> Option<String> {
         let session = &self.client.session;
         match &session.mobility {
             Mobility::Pinned(_, reason) => Some(reason.clone()),
+            _ if self.may_have_seed() => Some(SEEDED.to_owned()),
             _ if !session.channels.is_empty() && session.delivery_mark.is_none() => {
                 Some(NOTIFICATION_GAP.to_owned())
             }
@@ -384,7 +397,7 @@ impl Attachment<'_> {
         }
         let client = &mut *self.client;
         client.session.trace.abandon_requests();
-        (client.session.needs_sequences, client.session.trace.is_seeded) = (false, false);
+        client.session.needs_sequences = false;
         match self.exchange.awaited() {
             _ if is_idle => {}
             Some(0) if self.is_movable && is_whole => {
