@@ -20,6 +20,8 @@ const CHANGES: [&str; 2] = [
 ];
 const STATE: &str = "SELECT concat_ws('|', name, current_user, current_setting('app.tenant', true), \
     current_setting('TimeZone'), interval '1 day', current_setting('transaction_isolation')) FROM origin";
+const CONFIGURED: &str =
+    "SELECT current_setting('app.region') || ' ' || current_setting('app.zone')";
 
 /// A session through the proxy, and a direct one that has logged in at the same time.
 struct Pair {
@@ -85,16 +87,28 @@ async fn migrated_sessions_keep_the_defaults_of_their_logins() {
 }
 
 /// No startup option makes a setting undefined again, so it becomes empty, as after `RESET`. That
-/// must not happen to the setting of an extension.
+/// must not happen to the setting of an extension, or to one from the configuration files.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_survives_a_new_custom_setting() {
     let failover = Failover::start(false, "").await;
+    for server in [&failover.old, &failover.new] {
+        let admin = server.superuser().await;
+        run(&admin, "SET app.region = ''; SET app.zone = ''").await;
+        run(&admin, "ALTER SYSTEM SET app.region = 'file'").await;
+        run(&admin, "ALTER SYSTEM SET app.zone = 'ä'").await;
+        run(&admin, "SELECT pg_reload_conf()").await;
+        until("the server reloads", async || {
+            value_or_sqlstate(&server.superuser().await, CONFIGURED).await == "file ä"
+        })
+        .await;
+    }
     let mut clients = Vec::new();
     for port in &failover.ports[..2] {
         clients.push((connect_with(*port, "").await, ""));
         clients.push((connect_with(*port, "-c app.tenant=own").await, "own"));
     }
     let change = "ALTER ROLE app SET app.tenant = 'other'; \
+        ALTER ROLE app SET app.region = 'role'; ALTER DATABASE postgres SET app.zone = ''; \
         ALTER ROLE app SET session_preload_libraries = postgres_fdw; \
         ALTER ROLE app SET postgres_fdw.application_name = 'new'";
     run(&failover.admin, change).await;
@@ -111,6 +125,7 @@ async fn a_session_survives_a_new_custom_setting() {
             assert_eq!(value_or_sqlstate(&client, sql).await, expected, "{sql}");
         }
         assert_eq!(value_or_sqlstate(&client, defined).await, default);
+        assert_eq!(value_or_sqlstate(&client, CONFIGURED).await, "file ä");
     }
 }
 
