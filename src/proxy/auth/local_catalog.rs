@@ -195,7 +195,7 @@ impl LocalCatalog {
         QueryRequest::run(sql, |request| self.requests.try_send(request).is_ok()).await
     }
 
-    async fn query_at(&self, server: &FallbackServer, sql: String) -> Option<Vec<Row>> {
+    pub(crate) async fn query_at(&self, server: &FallbackServer, sql: String) -> Option<Vec<Row>> {
         let enqueue = |request| self.remote_requests.try_send((server.clone(), request)).is_ok();
         QueryRequest::run(sql, enqueue).await
     }

@@ -245,6 +245,7 @@ impl PoolConnector {
     /// results. The client then gets a class whose startup message has the old values.
     async fn keep_defaults(
         &mut self,
+        (port, address): (&ProxyPort, &str),
         mut server: Box<PooledServer>,
         found: &LoginDefaults,
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
@@ -255,7 +256,8 @@ impl PoolConnector {
         {
             return Ok(Some(server));
         }
-        let parameters = self.defaults.to_restore(found, &mut server.wire, &self.start).await;
+        let parameters =
+            self.defaults.to_restore(found, (port, address, &mut server.wire), &self.start).await;
         if parameters.as_ref().is_ok_and(Vec::is_empty) {
             return Ok(Some(server));
         }
@@ -320,7 +322,9 @@ impl PoolConnector {
             let is_full = is_too_many_connections(&opened);
             let opened = opened.map(|new| (new.defaults(), PooledServer::new(new, target, slot)));
             let opened = match opened {
-                Ok((found, server)) => Box::pin(self.keep_defaults(server, &found)).await,
+                Ok((found, server)) => {
+                    Box::pin(self.keep_defaults((port, address), server, &found)).await
+                }
                 Err(failure) => Err(failure),
             };
             let Some(opened) = opened.transpose() else { continue };

@@ -11,8 +11,10 @@ use quorate_pgwire::error_response::ErrorResponse;
 use super::LoginFailure;
 use super::identity::library_settings;
 use crate::auth::local_catalog::unhex;
+use crate::auth::remote_catalog::FallbackServer;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
+use crate::session::ProxyPort;
 
 /// The built-in settings that decide what a statement returns or stores. For the others, a session
 /// accepts new defaults. `default_transaction_read_only` in a startup message would override the
@@ -66,16 +68,7 @@ impl LoginDefaults {
     /// Returns the SQL for the two columns that [`Self::parse`] takes. `objects` has expressions for
     /// the OIDs of the role and the database, unless the catalog is to be left out.
     pub(super) fn columns(objects: Option<(&str, &str)>) -> String {
-        // Hexadecimal text passes any client encoding unchanged. `convert_to` would reject a role's
-        // default that was set in a database with another encoding.
-        let array = |entry: &str, from: &str| {
-            let escaped = format!(r"pg_catalog.replace({entry}, E'\\', E'\\\\')");
-            format!(
-                "ARRAY(SELECT pg_catalog.encode(pg_catalog.decode({escaped}, 'escape'), 'hex') \
-                 FROM {from})"
-            )
-        };
-        let effective = array(
+        let effective = hex_array(
             "pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))",
             &format!("pg_catalog.unnest('{{{}}}'::pg_catalog.text[]) n", KEPT.join(",")),
         );
@@ -86,15 +79,10 @@ impl LoginDefaults {
              AND setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY['0', {database}::pg_catalog.oid]) \
              ORDER BY setrole, setdatabase"
         );
-        format!("{effective}, {}", array("pg_catalog.unnest(setconfig)", &rows))
+        format!("{effective}, {}", hex_array("pg_catalog.unnest(setconfig)", &rows))
     }
 
     pub(super) fn parse(effective: &str, stored: Option<&str>) -> Self {
-        let decode = |array: &str| {
-            let entries = array.trim_matches(['{', '}']).split(',');
-            let entries = entries.filter_map(|entry| unhex(entry.as_bytes()));
-            entries.flat_map(|entry| entry.into_iter().chain([0])).collect::<Vec<u8>>()
-        };
         Self { effective: decode(effective), stored: stored.map(decode) }
     }
 
@@ -103,7 +91,7 @@ impl LoginDefaults {
     pub(crate) async fn to_restore(
         &self,
         found: &Self,
-        server: &mut MessageStream,
+        (port, address, server): (&ProxyPort, &str, &mut MessageStream),
         start: &StartupMessage,
     ) -> Result<Vec<u8>, LoginFailure> {
         let mut added = self.added_custom(found, start);
@@ -112,6 +100,19 @@ impl LoginDefaults {
             let defined = library_settings(server).await?;
             added.retain(|name| !defined.contains(name));
         }
+        let files = match added.first() {
+            Some(name) => configured(port, address, name).await?,
+            None => Vec::new(),
+        };
+        let files = values(&files);
+        // No startup option can undefine a setting. `RESET` would leave it empty too.
+        let with_value = |name: Vec<u8>| {
+            let value = files.get(&name).copied().unwrap_or_default();
+            (name, value)
+        };
+        let mut added: Values<'_> = added.into_iter().map(with_value).collect();
+        let new = values(found.stored.as_deref().unwrap_or_default());
+        added.retain(|name, value| new.get(name).copied() != Some(*value));
         Ok(self.parameters(found, &added, start)?)
     }
 
@@ -119,9 +120,8 @@ impl LoginDefaults {
     fn added_custom(&self, found: &Self, start: &StartupMessage) -> Vec<Vec<u8>> {
         let (Some(old), Some(new)) = (&self.stored, &found.stored) else { return Vec::new() };
         let (old, mut new) = (values(old), values(new));
-        new.retain(|name, value| {
+        new.retain(|name, _| {
             is_custom(name)
-                && !value.is_empty()
                 && !old.contains_key(name)
                 && !has_prefix(name, &LATE_PREFIXES)
                 && start.has_setting(name) != Some(true)
@@ -129,11 +129,11 @@ impl LoginDefaults {
         new.into_keys().collect()
     }
 
-    /// Encodes the old values of the defaults that differ in `found`, and empty ones for `added`.
+    /// Encodes the old values of the defaults that differ in `found`, and those in `added`.
     fn parameters(
         &self,
         found: &Self,
-        added: &[Vec<u8>],
+        added: &Values<'_>,
         start: &StartupMessage,
     ) -> Result<Vec<u8>, ErrorResponse> {
         let mut parameters = Vec::new();
@@ -143,7 +143,7 @@ impl LoginDefaults {
         let is_readable = self.stored.is_some() && found.stored.is_some();
         let [old, new] = [self, found].map(|it| values(it.stored.as_deref().unwrap_or_default()));
         let [before, after] = [self, found].map(|it| values(&it.effective));
-        let names: BTreeSet<_> = before.keys().chain(old.keys()).chain(added).collect();
+        let names: BTreeSet<_> = before.keys().chain(old.keys()).chain(added.keys()).collect();
         for name in names {
             // A session follows a change of the configuration files, also on a direct connection.
             if is_readable && old.get(name) == new.get(name) {
@@ -157,8 +157,7 @@ impl LoginDefaults {
             let value: &[u8] = match (before.get(name), old.get(name)) {
                 (Some(value), _) if after.get(name) != Some(value) => value,
                 (None, Some(value)) if is_custom(name) => value,
-                // No startup option can undefine a setting. `RESET` would leave it empty too.
-                _ if added.contains(name) => &[],
+                _ if added.contains_key(name) => added[name],
                 _ => continue,
             };
             match start.has_setting(name) {
@@ -171,6 +170,42 @@ impl LoginDefaults {
         }
         Ok(parameters)
     }
+}
+
+/// Returns the SQL for an array that [`decode`] takes. Hexadecimal text passes any client encoding
+/// unchanged. `convert_to` would reject a role's default that was set in a database with another
+/// encoding.
+fn hex_array(entry: &str, from: &str) -> String {
+    let escaped = format!(r"pg_catalog.replace({entry}, E'\\', E'\\\\')");
+    format!(
+        "ARRAY(SELECT pg_catalog.encode(pg_catalog.decode({escaped}, 'escape'), 'hex') FROM {from})"
+    )
+}
+
+fn decode(array: &str) -> Vec<u8> {
+    let entries = array.trim_matches(['{', '}']).split(',');
+    let entries = entries.filter_map(|entry| unhex(entry.as_bytes()));
+    entries.flat_map(|entry| entry.into_iter().chain([0])).collect()
+}
+
+/// Returns the custom settings of the configuration files. A backend with a default for one has
+/// forgotten that value, and only a superuser may read the files. `name` is for the error.
+async fn configured(port: &ProxyPort, address: &str, name: &[u8]) -> Result<Vec<u8>, LoginFailure> {
+    let catalog = port.cluster.verifiers.as_ref().ok_or_else(|| cannot_keep(name))?;
+    let rows = "pg_file_settings WHERE name LIKE '%.%' ORDER BY seqno";
+    let sql = format!("SELECT {}", hex_array("concat(name, '=', setting)", rows));
+    let mut rows = catalog.query(sql.clone()).await;
+    if rows.is_none() {
+        let server =
+            FallbackServer { connector: port.connector.clone(), address: address.to_owned() };
+        rows = catalog.query_at(&server, sql).await;
+    }
+    let array = rows.and_then(|mut rows| rows.pop()?.pop()?).ok_or_else(|| {
+        LoginFailure::TryNextServer(
+            "could not read the custom settings of the configuration files".to_owned(),
+        )
+    })?;
+    Ok(decode(&String::from_utf8_lossy(&array)))
 }
 
 fn values(entries: &[u8]) -> Values<'_> {
@@ -223,10 +258,10 @@ mod tests {
         let login = defaults("timezone=UTC", "app.k=0\0app.k=1");
         let restore = |effective: &str, stored: &str, start: &StartupMessage| {
             let found = defaults(effective, stored);
-            login.parameters(&found, &login.added_custom(&found, start), start).unwrap()
+            let added = login.added_custom(&found, start).into_iter().map(|name| (name, &b""[..]));
+            login.parameters(&found, &added.collect(), start).unwrap()
         };
-        let harmless =
-            "app.k=1\0work_mem=1MB\0app.new=\0app.own=2\0pgaudit.log=all\0hnsw.ef_search=9";
+        let harmless = "app.k=1\0work_mem=1MB\0app.own=2\0pgaudit.log=all\0hnsw.ef_search=9";
         assert!(restore("timezone=CET", harmless, &start).is_empty());
         let changed = "TimeZone=CET\0app.new=1";
         let added = restore("timezone=CET", changed, &start);
@@ -240,7 +275,10 @@ mod tests {
         let Ok(StartupPacket::Startup(start)) = parse(&packet) else { panic!() };
         let [off, on] = ["synchronous_commit=off", "synchronous_commit=on"]
             .map(|entry| LoginDefaults { effective: entry.into(), stored: Some(entry.into()) });
-        assert!(off.parameters(&on, &[], &start).unwrap().is_empty());
-        assert_eq!(on.parameters(&off, &[], &start).unwrap(), b"synchronous_commit\0on\0");
+        assert!(off.parameters(&on, &Values::new(), &start).unwrap().is_empty());
+        assert_eq!(
+            on.parameters(&off, &Values::new(), &start).unwrap(),
+            b"synchronous_commit\0on\0"
+        );
     }
 }
