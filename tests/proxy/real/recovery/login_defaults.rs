@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
-use crate::settings::{connect_with, run};
+use crate::settings::{connect_with, run, switch_over};
 
 const SCHEMA: &str = "CREATE SCHEMA a; CREATE SCHEMA b; \
     CREATE TABLE a.origin AS SELECT 'a'::text AS name; CREATE TABLE b.origin AS SELECT 'b'::text AS name; \
@@ -159,4 +159,50 @@ async fn a_session_migrates_with_a_default_in_another_encoding() {
     failover.activate();
     until("the session migrates", async || failover.counters().moved == 1).await;
     run(&client, "SELECT").await;
+}
+
+/// The proxy's first query waits for a lock that the login itself does not need. The proxy's own
+/// connection is in another database.
+#[tokio::test(flavor = "multi_thread")]
+async fn defaults_that_change_during_a_login_are_kept() {
+    let pooled = PoolFixture::start("", |settings| settings.pool_size = 2).await;
+    let connect = async |port: SocketAddr| {
+        let mut config = config(port, USER);
+        let (client, connection) = config.dbname("raced").connect(NoTls).await.expect("log in");
+        tokio::spawn(connection);
+        client
+    };
+    let state = "SELECT concat_ws('|', current_setting('search_path'), interval '1 day', \
+        current_setting('bytea_output'), current_setting('app.' || 'changed'), \
+        nullif(current_setting('app.' || 'added', true), ''))";
+    pooled.administer("CREATE DATABASE raced").await;
+    let setup = "ALTER ROLE app SUPERUSER; ALTER DATABASE raced SET search_path = a; \
+        ALTER DATABASE raced SET IntervalStyle = iso_8601; ALTER DATABASE raced SET app.changed = 1";
+    pooled.administer(setup).await;
+    let direct_port: SocketAddr = ([127, 0, 0, 1], pooled.primary.port).into();
+    let direct = connect(direct_port).await;
+    let change = "BEGIN; ALTER DATABASE raced SET search_path = b; \
+        ALTER DATABASE raced RESET IntervalStyle; ALTER DATABASE raced SET bytea_output = escape; \
+        ALTER DATABASE raced SET app.changed = 2; ALTER DATABASE raced SET app.added = 2; \
+        LOCK pg_operator";
+    run(&direct, change).await;
+    let commit = async {
+        pooled.until_backends(2, "wait_event_type = 'Lock' AND query ~ 'hanode proxy'").await;
+        run(&direct, "COMMIT").await;
+    };
+    let (dedicated, shared, ()) =
+        tokio::join!(connect(pooled.proxy.rw), connect(pooled.port), commit);
+    let (later, later_direct) = (connect(pooled.port).await, connect(direct_port).await);
+    let (old, new) =
+        (value_or_sqlstate(&direct, state).await, value_or_sqlstate(&later_direct, state).await);
+    assert_eq!([old.as_str(), new.as_str()], ["a|P1D|hex|1", "b|1 day|escape|2|2"]);
+    assert_eq!(value_or_sqlstate(&later, state).await, new);
+    switch_over(&pooled, 1).await;
+    until("the dedicated session migrates", async || {
+        pooled.proxy.inner.stats().cluster_stats()[0].counters.moved > 0
+    })
+    .await;
+    for client in [&dedicated, &shared] {
+        assert_eq!(value_or_sqlstate(client, state).await, old);
+    }
 }
