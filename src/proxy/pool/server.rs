@@ -81,11 +81,12 @@ pub(super) struct SessionIdentity {
 
 impl SessionIdentity {
     /// Queries a newly opened session for the properties that its login has fixed, such as role and
-    /// database. The caller sets the deadline.
+    /// database. `applied` is a [`LoginDefaults::fingerprint`]. The caller sets the deadline.
     pub(super) async fn query(
         wire: &mut MessageStream,
         backend: &mut BackendState,
         start: &Arc<StartupMessage>,
+        applied: &[u8],
     ) -> Result<Self, LoginFailure> {
         let mut batch = begin_catalog_query(&mut backend.internal);
         let result_index =
@@ -100,11 +101,14 @@ impl SessionIdentity {
         };
         let value =
             |column| results.as_ref().and_then(|results| results.value(result_index, column));
+        let has_login_trigger = value(5) == Some(b"t");
+        // A trigger may set other values at each login, and its connection is never passed on.
+        let applied = if has_login_trigger { &[][..] } else { applied };
         let class = ConnectionClass {
             start: start.clone(),
             objects: value(0).unwrap_or_default().to_vec(),
-            defaults: value(1).unwrap_or_default().to_vec(),
-            has_login_trigger: value(5) == Some(b"t"),
+            defaults: [value(1).unwrap_or_default(), applied].concat(),
+            has_login_trigger,
         };
         Ok(Self {
             class: Arc::new(class),
@@ -168,8 +172,9 @@ impl NewSession {
     ) -> Result<Self, LoginFailure> {
         let parameters = ReportedParameters::from_messages(&authenticated.startup_messages);
         let mut backend = BackendState { parameters, ..BackendState::default() };
-        let identity =
-            SessionIdentity::query(&mut authenticated.server, &mut backend, start).await?;
+        let applied = authenticated.identity.as_ref().map(|it| it.defaults.fingerprint(start));
+        let (server, applied) = (&mut authenticated.server, applied.unwrap_or_default());
+        let identity = SessionIdentity::query(server, &mut backend, start, &applied).await?;
         Ok(Self { login: authenticated, backend, identity })
     }
 

@@ -55,35 +55,77 @@ const LATE_PREFIXES: [&str; 5] = ["hnsw.", "ivfflat.", "pg_trgm.", "plpgsql.", "
 /// Setting values by their names in lower case, both in the server's encoding.
 type Values<'a> = BTreeMap<Vec<u8>, &'a [u8]>;
 
+/// What a role may read about its defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DefaultsAccess {
+    /// The catalog, and the value and source of each setting in it.
+    Values,
+    /// Only the catalog. An extension can hide the value of its setting.
+    Catalog,
+    Revoked,
+}
+
 /// The defaults that a backend got at its login. Each list has terminated `name=value` entries.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct LoginDefaults {
-    /// The values of [`KEPT`], wherever they came from.
+    /// The values of [`KEPT`] and of the custom settings in `stored`, wherever they came from.
     effective: Vec<u8>,
     /// The entries of `pg_db_role_setting`, by rising precedence. `None` if they may not be read.
+    /// They may have changed since the login, so those of [`KEPT`] that it applied come first.
     stored: Option<Vec<u8>>,
 }
 
 impl LoginDefaults {
-    /// Returns the SQL for the two columns that [`Self::parse`] takes. `objects` has expressions for
-    /// the OIDs of the role and the database, unless the catalog is to be left out.
-    pub(super) fn columns(objects: Option<(&str, &str)>) -> String {
-        let effective = hex_array(
-            "pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))",
-            &format!("pg_catalog.unnest('{{{}}}'::pg_catalog.text[]) n", KEPT.join(",")),
-        );
-        let Some((role, database)) = objects else { return format!("{effective}, NULL") };
+    /// Returns the SQL for the two columns that [`Self::parse`] takes, which needs at most the
+    /// privileges of `access`. `role` and `database` are expressions for OIDs.
+    pub(super) fn columns(role: &str, database: &str, access: DefaultsAccess) -> String {
+        let kept = format!("'{{{}}}'::pg_catalog.text[]", KEPT.join(","));
+        let current = |from: &str| {
+            hex_array("pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))", from)
+        };
         let rows = format!(
             "pg_catalog.pg_db_role_setting \
              WHERE setrole OPERATOR(pg_catalog.=) ANY (ARRAY['0', {role}]) \
              AND setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY['0', {database}::pg_catalog.oid]) \
              ORDER BY setrole, setdatabase"
         );
-        format!("{effective}, {}", hex_array("pg_catalog.unnest(setconfig)", &rows))
+        let effective = current(&format!("pg_catalog.unnest({kept}) n"));
+        let stored = hex_array("pg_catalog.unnest(setconfig)", &rows);
+        match access {
+            DefaultsAccess::Values => {
+                let custom = current(&format!(
+                    "(SELECT pg_catalog.split_part(pg_catalog.unnest(setconfig), '=', 1) \
+                     FROM {rows}) s(n) WHERE n OPERATOR(pg_catalog.~~) '%.%'"
+                ));
+                let applied = current(&format!(
+                    "pg_catalog.pg_show_all_settings() s(n) \
+                     WHERE source OPERATOR(pg_catalog.=) ANY ('{{global,database,user,database user}}') \
+                     AND pg_catalog.lower(n COLLATE pg_catalog.\"C\") OPERATOR(pg_catalog.=) ANY ({kept})"
+                ));
+                format!(
+                    "pg_catalog.array_cat({effective}, {custom}), pg_catalog.array_cat({applied}, {stored})"
+                )
+            }
+            DefaultsAccess::Catalog => format!("{effective}, {stored}"),
+            DefaultsAccess::Revoked => format!("{effective}, NULL"),
+        }
     }
 
     pub(super) fn parse(effective: &str, stored: Option<&str>) -> Self {
         Self { effective: decode(effective), stored: stored.map(decode) }
+    }
+
+    /// Encodes the stored defaults, and the values that differ from them because the catalog has
+    /// changed since the login. Two backends with the same result have the same defaults.
+    pub(crate) fn fingerprint(&self, start: &StartupMessage) -> Vec<u8> {
+        let (effective, mut fingerprint) = (values(&self.effective), Vec::new());
+        for (name, value) in values(self.stored.as_deref().unwrap_or_default()) {
+            let actual = effective.get(&name).copied().filter(|actual| {
+                !actual.eq_ignore_ascii_case(value) && start.has_setting(&name) == Some(false)
+            });
+            fingerprint.extend([name.as_slice(), b"=", actual.unwrap_or(value), b"\0"].concat());
+        }
+        fingerprint
     }
 
     /// Returns the settings to add to `start`, because the new connection `server`, which has got
@@ -146,7 +188,8 @@ impl LoginDefaults {
         let names: BTreeSet<_> = before.keys().chain(old.keys()).chain(added.keys()).collect();
         for name in names {
             // A session follows a change of the configuration files, also on a direct connection.
-            if is_readable && old.get(name) == new.get(name) {
+            let is_stored = old.contains_key(name) || new.contains_key(name) || name == b"role";
+            if is_readable && !is_stored || has_prefix(name, &IGNORED_PREFIXES) {
                 continue;
             }
             if name == b"synchronous_commit"
@@ -156,7 +199,7 @@ impl LoginDefaults {
             }
             let value: &[u8] = match (before.get(name), old.get(name)) {
                 (Some(value), _) if after.get(name) != Some(value) => value,
-                (None, Some(value)) if is_custom(name) => value,
+                (None, Some(value)) if is_custom(name) && new.get(name) != Some(value) => value,
                 _ if added.contains_key(name) => added[name],
                 _ => continue,
             };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_pgwire::error_response::ErrorResponse;
 use tokio::time::timeout;
 
+use super::defaults::DefaultsAccess;
 use super::{LoginDefaults, LoginFailure};
 use crate::auth::local_catalog::{QueryError, simple_query};
 use crate::frontend::startup::StartupMessage;
@@ -41,13 +42,13 @@ pub(crate) struct LoginIdentity {
 
 /// One query for each combination of the privileges that may be missing.
 static IDENTITY_QUERIES: LazyLock<Vec<String>> = LazyLock::new(|| {
-    let queries = |reads_stored| DATABASE_OID.map(|oid| identity_query(oid, reads_stored));
-    [queries(true), queries(false)].concat()
+    let queries = |access| DATABASE_OID.map(|oid| identity_query(oid, access));
+    [DefaultsAccess::Values, DefaultsAccess::Catalog, DefaultsAccess::Revoked].map(queries).concat()
 });
 
-fn identity_query(database: &str, reads_stored: bool) -> String {
-    let defaults = LoginDefaults::columns(reads_stored.then_some((ROLE_OID, database)));
-    let condition = if reads_stored { "" } else { IF_REVOKED };
+fn identity_query(database: &str, access: DefaultsAccess) -> String {
+    let defaults = LoginDefaults::columns(ROLE_OID, database, access);
+    let condition = if access == DefaultsAccess::Revoked { IF_REVOKED } else { "" };
     format!(
         "{QUERY_PREFIX} {ROLE_OID}, pg_catalog.current_setting('server_version_num'), {database}, \
          {defaults} {condition}"
