@@ -383,6 +383,16 @@ mod tests {
         assert!(!statements.depend_on_parse_time());
         statements.set(b"a", statement("SELECT 'Now'::timestamp", &before));
         assert!(statements.depend_on_parse_time());
+        for text in [
+            "SELECT '10:00 today'::timestamp",
+            "SELECT 'today UTC'::timestamptz",
+            "SELECT 'now()'::timestamptz",
+            "SELECT '[now,)'::tstzrange",
+            "SELECT '{yesterday}'::date[]",
+        ] {
+            statements.set(b"a", statement(text, &before));
+            assert!(statements.depend_on_parse_time(), "{text}");
+        }
     }
 
     #[test]
