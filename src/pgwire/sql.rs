@@ -93,15 +93,19 @@ fn unescape_quotes(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
     Cow::Owned(text.iter().copied().filter(keep).collect())
 }
 
-/// Whether a string constant is one that PostgreSQL replaces with the current time when it parses
-/// the statement.
+/// Words that PostgreSQL replaces with a time when it parses a constant.
+pub const TIME_WORDS: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
+
+/// Whether a string constant may depend on the time at which PostgreSQL parses its statement. The
+/// word can be part of a range, an array or a row, or have a time of day and a time zone.
 pub fn is_relative_time(string: &[u8]) -> bool {
-    let mut words = string.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-    let first = words.next().unwrap_or_default();
-    ["now", "today", "tomorrow", "yesterday"]
-        .iter()
-        .any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
-        && words.next().is_none_or(|time| time[0].is_ascii_digit())
+    let (string, mut start) = (string.trim_ascii_start(), 0);
+    string.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_').any(|word| {
+        // `'now()'` is such a constant too. Within a longer string, that is a call.
+        let is_call = start > 0 && string.get(start + word.len()) == Some(&b'(');
+        start += word.len() + 1;
+        !is_call && TIME_WORDS.iter().any(|time| word.eq_ignore_ascii_case(time.as_bytes()))
+    })
 }
 
 /// Splits a message body at its first zero byte.
