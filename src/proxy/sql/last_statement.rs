@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_pgwire::frames::message;
-use quorate_pgwire::protocol::{frontend, target};
+use quorate_pgwire::frames::{message, statement_message};
+use quorate_pgwire::protocol::frontend;
 
 /// Maximum number of bytes that are kept of a statement.
 const TEXT_MAX: usize = 256;
-const STATEMENT_NAME: &[u8] = b"quorate_proxy_activity\0";
+const STATEMENT_NAME: &[u8] = b"quorate_proxy_activity";
 
 #[derive(Debug, Default)]
 pub(crate) struct LastStatement {
@@ -54,8 +54,8 @@ impl LastStatement {
             _ => b'?',
         };
         let text: Vec<u8> = self.text.iter().map(printable).collect();
-        let parse = [STATEMENT_NAME, b"-- ", text.trim_ascii(), &[0; 3]].concat();
-        let close = message(frontend::CLOSE, &[&[target::STATEMENT], STATEMENT_NAME].concat());
+        let parse = [STATEMENT_NAME, b"\0-- ", text.trim_ascii(), &[0; 3]].concat();
+        let close = statement_message(frontend::CLOSE, STATEMENT_NAME);
         [&close[..], &message(frontend::PARSE, &parse), &close].concat()
     }
 }
