@@ -115,6 +115,8 @@ pub(super) struct Inspection<'a> {
     pub(super) used_since: Instant,
     /// Whether the client has disconnected, so that its session settings need not be saved.
     pub(super) is_final: bool,
+    /// Whether the proxy has chosen this standby, so that only plain reads have run there.
+    pub(super) is_movable: bool,
     /// Buffer for the client's asynchronous notifications that arrive while its session state is
     /// being queried.
     pub(super) for_client: &'a mut Vec<u8>,
@@ -319,12 +321,12 @@ impl Inspection<'_> {
         session.trace.retain_statements(|name| session.statements.get(name).is_some());
         session.mobility = match (pin, session.sticky_reason()) {
             (Some((reason, text)), _) => Mobility::Pinned(reason, text),
-            // On a standby that would keep the client from writing.
-            (None, _) if self.server.epoch.is_none() => Mobility::Free,
-            (None, _) if session.trace.is_seeded => {
+            (None, _) if session.trace.is_seeded && !self.is_movable => {
                 Mobility::Pinned(PinReason::Seed, SEEDED.to_owned())
             }
-            (None, reason) => reason.map_or(Mobility::Free, Mobility::Sticky),
+            // On a standby that would keep the client from writing.
+            (None, Some(reason)) if self.server.epoch.is_some() => Mobility::Sticky(reason),
+            (None, _) => Mobility::Free,
         };
     }
 

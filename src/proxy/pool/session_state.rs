@@ -112,7 +112,7 @@ impl SessionState {
         state
     }
 
-    /// Returns the state that a move would disturb, and that keeps a session only on the primary.
+    /// Returns a reason to keep the connection that the proxy's own record shows.
     pub(super) fn sticky_reason(&self) -> Option<PinReason> {
         let reasons = [
             (!self.channels.is_empty(), PinReason::Listen),

@@ -373,6 +373,7 @@ impl Attachment<'_> {
             idle_since: self.finished_at.unwrap_or(started),
             used_since: self.uninspected_since.unwrap_or(started),
             is_final,
+            is_movable: self.is_movable,
             for_client: &mut notifications,
         };
         let attempts = async {

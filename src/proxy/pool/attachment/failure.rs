@@ -202,7 +202,7 @@ impl Attachment<'_> {
         let is_from_code = self.server.catalog.latest().is_some_and(|catalog| {
             catalog.settings.had_recently(&Effect::Seeds, &trace.names.mentions)
         });
-        self.server.epoch.is_some() && (trace.is_seeded || trace.names.sets_seed || is_from_code)
+        !self.is_movable && (trace.is_seeded || trace.names.sets_seed || is_from_code)
     }
 
     /// Returns why the session cannot continue on another connection.
