@@ -13,7 +13,7 @@ use super::function_body::{executes_argument, has_relative_time, keeps_state, un
 use super::mentions::{Key, Mentions, calls_setseed, for_each_key};
 use super::setting_names::{SUPERUSER_ONLY, custom_name};
 use super::setting_use::{ALL, SettingUse, contains};
-use super::statement_effects::BINDS_BACKEND;
+use super::statement_effects::{BINDS_BACKEND, StatementEffect};
 use crate::auth::local_catalog::unhex;
 use crate::session::relay::Row;
 use crate::session::snapshot::TRANSACTION_SETTINGS;
@@ -196,7 +196,7 @@ impl StoredSettings {
                     stored.add_if(has("dblink_connect"), Effect::OpensDblink, key);
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
-                    stored.add_if(has("setseed") && calls_setseed(&content, 1), Effect::Seeds, key);
+                    stored.add_if(has("setseed") && may_call_setseed(&content), Effect::Seeds, key);
                     stored.has_relative_time |= has_relative_time(&content);
                     for name in unqualified_types(&content) {
                         // The temporary schema also precedes the path of a SET clause.
@@ -456,6 +456,11 @@ fn calls(tree: &str) -> impl Iterator<Item = (&str, &str)> {
 
 fn calls_any(tree: &str, functions: &[u32]) -> bool {
     calls(tree).any(|(oid, _)| oid.parse().is_ok_and(|oid| functions.contains(&oid)))
+}
+
+/// A call in a string counts, because the function may pass it to one that executes it.
+fn may_call_setseed(body: &[u8]) -> bool {
+    calls_setseed(body, 1) || StatementEffect::from_text(body).seeds
 }
 
 fn parse_key(text: &[u8]) -> Key {
