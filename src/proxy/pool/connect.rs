@@ -245,7 +245,8 @@ impl PoolConnector {
     /// results. The client then gets a class whose startup message has the old values.
     async fn keep_defaults(
         &mut self,
-        (port, address): (&ProxyPort, &str),
+        port: &ProxyPort,
+        address: &str,
         mut server: Box<PooledServer>,
         found: &LoginDefaults,
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
@@ -257,7 +258,7 @@ impl PoolConnector {
             return Ok(Some(server));
         }
         let parameters =
-            self.defaults.to_restore(found, (port, address, &mut server.wire), &self.start).await;
+            self.defaults.to_restore(found, port, address, &mut server.wire, &self.start).await;
         if parameters.as_ref().is_ok_and(Vec::is_empty) {
             return Ok(Some(server));
         }
@@ -323,7 +324,7 @@ impl PoolConnector {
             let opened = opened.map(|new| (new.defaults(), PooledServer::new(new, target, slot)));
             let opened = match opened {
                 Ok((found, server)) => {
-                    Box::pin(self.keep_defaults((port, address), server, &found)).await
+                    Box::pin(self.keep_defaults(port, address, server, &found)).await
                 }
                 Err(failure) => Err(failure),
             };

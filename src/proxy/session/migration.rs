@@ -379,8 +379,8 @@ async fn log_in_again(
         let identity =
             backend.identity.as_ref().ok_or_else(|| login::unidentified("the role is unknown"))?;
         identity.require_database_of(before, &startup)?;
-        let server = (port, address, &mut backend.server);
-        let parameters = before.defaults.to_restore(&identity.defaults, server, &startup).await?;
+        let (found, server) = (&identity.defaults, &mut backend.server);
+        let parameters = before.defaults.to_restore(found, port, address, server, &startup).await?;
         if parameters.is_empty() {
             return Ok(backend);
         }

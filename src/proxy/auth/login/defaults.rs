@@ -133,7 +133,9 @@ impl LoginDefaults {
     pub(crate) async fn to_restore(
         &self,
         found: &Self,
-        (port, address, server): (&ProxyPort, &str, &mut MessageStream),
+        port: &ProxyPort,
+        address: &str,
+        server: &mut MessageStream,
         start: &StartupMessage,
     ) -> Result<Vec<u8>, LoginFailure> {
         let mut added = self.added_custom(found, start);
