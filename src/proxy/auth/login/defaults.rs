@@ -138,7 +138,7 @@ impl LoginDefaults {
         server: &mut MessageStream,
         start: &StartupMessage,
     ) -> Result<Vec<u8>, LoginFailure> {
-        let mut added = self.added_custom(found, start);
+        let mut added = self.added_custom(found, start, port.cluster.verifiers.is_some());
         if !added.is_empty() {
             // An extension would reject an empty value, or stop protecting something.
             let defined = library_settings(server).await?;
@@ -161,11 +161,14 @@ impl LoginDefaults {
     }
 
     /// Returns the custom settings that get a value from `found`, and had no default here.
-    fn added_custom(&self, found: &Self, start: &StartupMessage) -> Vec<Vec<u8>> {
+    /// Without a local member, an empty one is accepted: it could only hide a value from the
+    /// configuration files, and the manual recommends adding it to a running pool.
+    fn added_custom(&self, found: &Self, start: &StartupMessage, has_member: bool) -> Vec<Vec<u8>> {
         let (Some(old), Some(new)) = (&self.stored, &found.stored) else { return Vec::new() };
         let (old, mut new) = (values(old), values(new));
-        new.retain(|name, _| {
+        new.retain(|name, value| {
             is_custom(name)
+                && (has_member || !value.is_empty())
                 && !old.contains_key(name)
                 && !has_prefix(name, &LATE_PREFIXES)
                 && start.has_setting(name) != Some(true)
@@ -303,11 +306,14 @@ mod tests {
         let login = defaults("timezone=UTC", "app.k=0\0app.k=1");
         let restore = |effective: &str, stored: &str, start: &StartupMessage| {
             let found = defaults(effective, stored);
-            let added = login.added_custom(&found, start).into_iter().map(|name| (name, &b""[..]));
-            login.parameters(&found, &added.collect(), start).unwrap()
+            let added = login.added_custom(&found, start, false).into_iter();
+            let added: Values<'_> = added.map(|name| (name, &b""[..])).collect();
+            login.parameters(&found, &added, start).unwrap()
         };
-        let harmless = "app.k=1\0work_mem=1MB\0app.own=2\0pgaudit.log=all\0hnsw.ef_search=9";
+        let harmless =
+            "app.k=1\0work_mem=1MB\0app.new=\0app.own=2\0pgaudit.log=all\0hnsw.ef_search=9";
         assert!(restore("timezone=CET", harmless, &start).is_empty());
+        assert_eq!(login.added_custom(&defaults("", harmless), &start, true), [b"app.new"]);
         let changed = "TimeZone=CET\0app.new=1";
         let added = restore("timezone=CET", changed, &start);
         assert_eq!(added, b"app.k\x001\0app.new\0\0timezone\0UTC\0");
