@@ -320,6 +320,22 @@ mod tests {
         assert!(restore("timezone=CET", changed, &start.with_parameters(&added)).is_empty());
     }
 
+    /// A client with a detached setting has to match the connections that were opened without it.
+    #[test]
+    fn a_startup_value_does_not_change_the_fingerprint() {
+        let packet = encode_packet(&[("user", "app")]);
+        let Ok(StartupPacket::Startup(start)) = parse(&packet) else { panic!() };
+        let stored = b"DateStyle=iso\0TimeZone=5";
+        let fingerprint = |effective: &str, start: &StartupMessage| {
+            LoginDefaults { effective: effective.into(), stored: Some(stored.to_vec()) }
+                .fingerprint(start)
+        };
+        let own = start.with_parameters(b"DateStyle\0German\0TimeZone\0UTC\0");
+        let expected = fingerprint("datestyle=German, DMY\0timezone=UTC", &own);
+        assert_eq!(fingerprint("datestyle=ISO, MDY\0timezone=<+05>-05", &start), expected);
+        assert_ne!(fingerprint("datestyle=SQL, MDY\0timezone=<+05>-05", &start), expected);
+    }
+
     #[test]
     fn a_weaker_synchronous_commit_is_not_restored() {
         let packet = encode_packet(&[("user", "app")]);
