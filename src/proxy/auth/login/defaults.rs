@@ -121,7 +121,7 @@ impl LoginDefaults {
         let (effective, mut fingerprint) = (values(&self.effective), Vec::new());
         for (name, value) in values(self.stored.as_deref().unwrap_or_default()) {
             let actual = effective.get(&name).copied().filter(|actual| {
-                !actual.eq_ignore_ascii_case(value) && start.has_setting(&name) == Some(false)
+                !is_shown_as(&name, value, actual) && start.has_setting(&name) == Some(false)
             });
             fingerprint.extend([name.as_slice(), b"=", actual.unwrap_or(value), b"\0"].concat());
         }
@@ -264,6 +264,19 @@ fn values(entries: &[u8]) -> Values<'_> {
     let mut values = Values::new();
     values.extend(entries);
     values
+}
+
+/// Whether a backend that has applied the default `stored` may show it as `actual`. PostgreSQL
+/// completes a date style, and turns an offset into the name of a time zone.
+fn is_shown_as(name: &[u8], stored: &[u8], actual: &[u8]) -> bool {
+    let is_separator = |byte: &u8| !byte.is_ascii_alphabetic();
+    let is_shown =
+        |word: &[u8]| actual.split(is_separator).any(|shown| shown.eq_ignore_ascii_case(word));
+    match name {
+        b"datestyle" => stored.split(is_separator).all(|word| word.is_empty() || is_shown(word)),
+        b"timezone" if stored.iter().all(is_separator) && actual.starts_with(b"<") => true,
+        _ => actual.eq_ignore_ascii_case(stored),
+    }
 }
 
 /// Ranks a value of `synchronous_commit`. A session accepts a stronger default, because no alarm
