@@ -393,6 +393,10 @@ mod tests {
             statements.set(b"a", statement(text, &before));
             assert!(statements.depend_on_parse_time(), "{text}");
         }
+        for text in ["SELECT 'Buy now!'", "SELECT 'pay-now'", "SELECT 'Your order ships today'"] {
+            statements.set(b"a", statement(text, &before));
+            assert!(!statements.depend_on_parse_time(), "{text}");
+        }
     }
 
     #[test]
