@@ -99,12 +99,22 @@ pub const TIME_WORDS: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 /// Whether a string constant may depend on the time at which PostgreSQL parses its statement. The
 /// word can be part of a range, an array or a row, or have a time of day and a time zone.
 pub fn is_relative_time(string: &[u8]) -> bool {
-    let (string, mut start) = (string.trim_ascii_start(), 0);
-    string.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_').any(|word| {
-        // `'now()'` is such a constant too. Within a longer string, that is a call.
-        let is_call = start > 0 && string.get(start + word.len()) == Some(&b'(');
-        start += word.len() + 1;
-        !is_call && TIME_WORDS.iter().any(|time| word.eq_ignore_ascii_case(time.as_bytes()))
+    string.split(|byte| b",\"(){}[]".contains(byte)).any(|field| {
+        let words = || {
+            let words = field.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_');
+            words.filter(|word| !word.is_empty())
+        };
+        let is_time =
+            |word: &[u8]| TIME_WORDS.iter().any(|time| word.eq_ignore_ascii_case(time.as_bytes()));
+        // Prose must not pin a session. `now` stands alone, and a day has at most `pm` and a zone.
+        match words().find(|word| is_time(word)) {
+            Some(word) if word.eq_ignore_ascii_case(b"now") => words().count() == 1,
+            Some(_) => {
+                let parts = field.split(u8::is_ascii_whitespace);
+                parts.filter(|part| part.first().is_some_and(u8::is_ascii_alphabetic)).count() <= 3
+            }
+            None => false,
+        }
     })
 }
 

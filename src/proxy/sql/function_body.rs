@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_pgwire::sql::{TIME_WORDS, Token, is_relative_time, lexers};
+use quorate_pgwire::sql::{TIME_WORDS, Token, lexers};
 
 use super::setting_use::{arguments, code_in, contains, is_executor};
 use super::statement_effects::is_common_call;
@@ -52,11 +52,22 @@ pub(super) fn has_relative_time(body: &[u8]) -> bool {
             let mut is_message = false;
             lexer.any(|token| {
                 let is_found =
-                    !is_message && code_in(&token).is_some_and(|text| is_relative_time(&text));
+                    !is_message && code_in(&token).is_some_and(|text| has_time_word(&text));
                 is_message = token.is("raise") || is_message && token.is_any(RAISE_LEVELS);
                 is_found
             })
         })
+}
+
+/// The string may be dynamic SQL, so the word counts anywhere in it.
+fn has_time_word(string: &[u8]) -> bool {
+    let mut start = 0;
+    string.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_').any(|word| {
+        // `'now()'` is such a constant too. Within a longer string, that is a call.
+        let is_call = start > 0 && string.get(start + word.len()) == Some(&b'(');
+        start += word.len() + 1;
+        !is_call && TIME_WORDS.iter().any(|time| word.eq_ignore_ascii_case(time.as_bytes()))
+    })
 }
 
 /// Returns the names in the types and collations of a function's variables that have no schema.
