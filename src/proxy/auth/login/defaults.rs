@@ -58,7 +58,7 @@ type Values<'a> = BTreeMap<Vec<u8>, &'a [u8]>;
 /// What a role may read about its defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DefaultsAccess {
-    /// The catalog, and the value and source of each setting in it.
+    /// The catalog, and the value of each setting in it.
     Values,
     /// Only the catalog. An extension can hide the value of its setting.
     Catalog,
@@ -71,7 +71,7 @@ pub(crate) struct LoginDefaults {
     /// The values of [`KEPT`] and of the custom settings in `stored`, wherever they came from.
     effective: Vec<u8>,
     /// The entries of `pg_db_role_setting`, by rising precedence. `None` if they may not be read.
-    /// They may have changed since the login, so those of [`KEPT`] that it applied come first.
+    /// They may have changed since the login.
     stored: Option<Vec<u8>>,
 }
 
@@ -79,7 +79,6 @@ impl LoginDefaults {
     /// Returns the SQL for the two columns that [`Self::parse`] takes, which needs at most the
     /// privileges of `access`. `role` and `database` are expressions for OIDs.
     pub(super) fn columns(role: &str, database: &str, access: DefaultsAccess) -> String {
-        let kept = format!("'{{{}}}'::pg_catalog.text[]", KEPT.join(","));
         let current = |from: &str| {
             hex_array("pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))", from)
         };
@@ -89,7 +88,8 @@ impl LoginDefaults {
              AND setdatabase OPERATOR(pg_catalog.=) ANY (ARRAY['0', {database}::pg_catalog.oid]) \
              ORDER BY setrole, setdatabase"
         );
-        let effective = current(&format!("pg_catalog.unnest({kept}) n"));
+        let effective =
+            current(&format!("pg_catalog.unnest('{{{}}}'::pg_catalog.text[]) n", KEPT.join(",")));
         let stored = hex_array("pg_catalog.unnest(setconfig)", &rows);
         match access {
             DefaultsAccess::Values => {
@@ -97,14 +97,7 @@ impl LoginDefaults {
                     "(SELECT pg_catalog.split_part(pg_catalog.unnest(setconfig), '=', 1) \
                      FROM {rows}) s(n) WHERE n OPERATOR(pg_catalog.~~) '%.%'"
                 ));
-                let applied = current(&format!(
-                    "pg_catalog.pg_show_all_settings() s(n) \
-                     WHERE source OPERATOR(pg_catalog.=) ANY ('{{global,database,user,database user}}') \
-                     AND pg_catalog.lower(n COLLATE pg_catalog.\"C\") OPERATOR(pg_catalog.=) ANY ({kept})"
-                ));
-                format!(
-                    "pg_catalog.array_cat({effective}, {custom}), pg_catalog.array_cat({applied}, {stored})"
-                )
+                format!("pg_catalog.array_cat({effective}, {custom}), {stored}")
             }
             DefaultsAccess::Catalog => format!("{effective}, {stored}"),
             DefaultsAccess::Revoked => format!("{effective}, NULL"),

@@ -182,7 +182,7 @@ async fn defaults_that_change_during_a_login_are_kept() {
     let direct_port: SocketAddr = ([127, 0, 0, 1], pooled.primary.port).into();
     let direct = connect(direct_port).await;
     let change = "BEGIN; ALTER DATABASE raced SET search_path = b; \
-        ALTER DATABASE raced RESET IntervalStyle; ALTER DATABASE raced SET bytea_output = escape; \
+        ALTER DATABASE raced SET IntervalStyle = postgres; ALTER DATABASE raced SET bytea_output = escape; \
         ALTER DATABASE raced SET app.changed = 2; ALTER DATABASE raced SET app.added = 2; \
         LOCK pg_operator";
     run(&direct, change).await;
