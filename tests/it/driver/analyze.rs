@@ -6,7 +6,7 @@ use quorate_postgres::sql::session::SqlSession;
 use super::harness::*;
 
 const IS_ANALYZING: &str = "EXISTS (SELECT FROM pg_stat_activity \
-    WHERE query = 'ANALYZE public.slow' AND wait_event = 'PgSleep')";
+    WHERE query ~ '^ANALYZE .*public.slow' AND wait_event = 'PgSleep')";
 
 /// Creates a table of more than 1 MB that autovacuum never analyzes.
 fn create_table(name: &str) -> String {
@@ -33,9 +33,10 @@ async fn dead_rows_add_up_across_promotions() {
     let env = DriverEnv::new();
     let (a, ..) = first_primary(&env).await;
     shorten_naptime(&a).await;
-    let sql = create_table("manual")
-        + &create_table("big")
-        + "ALTER TABLE public.manual SET (autovacuum_enabled = off)";
+    // Tables are analyzed in this order, so the others have had their turn when `big` is done.
+    let sql = ["manual", "pinned", "parent", "big"].map(create_table).concat()
+        + "ALTER TABLE public.manual SET (autovacuum_enabled = off), INHERIT public.parent; \
+           ALTER TABLE public.pinned SET (autovacuum_analyze_threshold = 2147483647)";
     a.session().query(&sql).await.unwrap();
     let promote_again = async |epoch: u64| {
         let guard = a.start_sealed(epoch).await;
@@ -52,7 +53,8 @@ async fn dead_rows_add_up_across_promotions() {
     a.wait_until(&format!("{} = 600", stat("dead_tuples", "big"))).await;
     a.session().query("DELETE FROM public.big WHERE n < 1200").await.unwrap();
     a.wait_until(&format!("{} > 0", stat("autovacuum_count", "big"))).await;
-    for skipped in ["t", "manual"] {
+    assert_eq!(a.value(&stat("analyze_count", "parent")).await, "1");
+    for skipped in ["t", "manual", "pinned"] {
         assert_eq!(a.value(&stat("analyze_count", skipped)).await, "0", "{skipped}");
     }
 
