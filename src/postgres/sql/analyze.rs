@@ -21,6 +21,8 @@ const DELAY_MIN: Duration = Duration::from_secs(3);
 const TABLE_BYTES_MIN: u64 = 1 << 20;
 /// The first major version with `client_connection_check_interval`.
 const CONNECTION_CHECK_MAJOR: u32 = 14;
+/// The first major version whose `ANALYZE` also processes a table's children, unless it has `ONLY`.
+const ANALYZE_ONLY_MAJOR: u32 = 18;
 
 /// The promotion wrote the timeline's history file. A former primary still has the statistics of its
 /// last term, so it is not enough that a table has been analyzed at all.
@@ -46,11 +48,14 @@ SELECT set_config('vacuum_cost_delay', greatest(max(setting::real), 2)::text, fa
  pg_backend_pid() AS pid
 FROM pg_settings WHERE name IN ('autovacuum_vacuum_cost_delay', 'vacuum_cost_delay')";
 
-/// The tables that autovacuum would analyze.
+/// The tables that autovacuum would analyze. A threshold that is out of reach is the only way to keep
+/// a table's statistics while autovacuum still vacuums it. `float8` accepts all notations of options.
 const TABLES_CONDITION: &str = "\
 relkind IN ('r', 'm') AND relpersistence = 'p' AND oid <> 'pg_statistic'::regclass
  AND coalesce((SELECT option_value FROM pg_options_to_table(reloptions)
-  WHERE option_name = 'autovacuum_enabled')::bool, true)";
+  WHERE option_name = 'autovacuum_enabled')::bool, true)
+ AND coalesce((SELECT option_value FROM pg_options_to_table(reloptions)
+  WHERE option_name = 'autovacuum_analyze_threshold')::float8, 0) < 1e8";
 
 /// The agent needs the reserved connection slots for more urgent work.
 const IS_FULL_CONDITION: &str = "\
@@ -187,7 +192,7 @@ impl AnalyzeRound<'_> {
                 return Err(Error::Stopped);
             }
             *last_table = row.parse("oid")?;
-            match analyze_table(connection, *last_table).await {
+            match analyze_table(connection, *last_table, self.target.fallback.major()).await {
                 Ok(is_analyzed) => outcome.analyzed += u64::from(is_analyzed),
                 Err(error @ connection::Error::Server { .. }) => {
                     outcome.problem = Some(error.into())
@@ -227,13 +232,18 @@ impl AnalyzeRound<'_> {
 }
 
 /// Returns `false` if the table is small or has been dropped.
-async fn analyze_table(connection: &Connection, oid: u32) -> Result<bool, connection::Error> {
+async fn analyze_table(
+    connection: &Connection,
+    oid: u32,
+    major: u32,
+) -> Result<bool, connection::Error> {
     let sql = format!(
         "SELECT t AS name FROM CAST('{oid}' AS regclass) t \
          WHERE pg_relation_size(t) >= {TABLE_BYTES_MIN}"
     );
     let Some(row) = connection.query(&sql, QUERY_TIMEOUT).await?.pop() else { return Ok(false) };
+    let command = if major >= ANALYZE_ONLY_MAJOR { "ANALYZE ONLY" } else { "ANALYZE" };
     // PostgreSQL has quoted and qualified the name.
-    connection.query(&format!("ANALYZE {}", row.text("name")?), ANALYZE_TIMEOUT).await?;
+    connection.query(&format!("{command} {}", row.text("name")?), ANALYZE_TIMEOUT).await?;
     Ok(true)
 }
