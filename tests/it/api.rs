@@ -604,6 +604,7 @@ async fn idle_and_stalled_streams_end_with_their_permission() {
     let served = FakeServer::new(FakeNode::leader()).await;
     let key = |name: &str| KeyName::new(name).unwrap();
     let token = |name: &str| format!("quorate.{name}.00");
+    let bearer = |name: &str| format!("Bearer {}", token(name)).parse().unwrap();
     served.fake.update_view(|view| {
         for name in ["kept", "removed", "expired"] {
             let digest = hex::encode(Sha256::digest(token(name)));
@@ -616,14 +617,13 @@ async fn idle_and_stalled_streams_end_with_their_permission() {
         let mut request =
             Request::new(v1::WatchStatusRequest { heartbeat_ms: 60_000, ..Default::default() });
         if let Some(name) = name {
-            let header = format!("Bearer {}", token(name)).parse().unwrap();
-            request.metadata_mut().insert("authorization", header);
+            request.metadata_mut().insert("authorization", bearer(name));
         }
         let mut api = ControlPlaneClient::new(channel.clone());
         with_timeout(api.watch_status(request)).await.map(tonic::Response::into_inner)
     };
     let channel = served.channel().await;
-    let mut kept = vec![watch(&channel, Some("kept")).await.unwrap()];
+    let _kept = watch(&channel, Some("kept")).await.unwrap();
     let mut idle = Vec::new();
     for (name, rule) in [
         (None, "access.closed"),
@@ -654,13 +654,26 @@ async fn idle_and_stalled_streams_end_with_their_permission() {
         assert_eq!(rules(&refusal.await), [rule]);
     }
     // The stalled stream has released its permit, and the permitted one has not.
+    // History watches take the other permits, because hundreds of status watches keep a core busy.
     let channels = [channel, served.channel().await, served.channel().await];
-    with_timeout(async {
-        while kept.len() < WATCHES_MAX {
-            kept.extend(watch(&channels[kept.len() % 3], Some("kept")).await);
-        }
-    })
-    .await;
+    let mut others = Vec::new();
+    for i in 1..WATCHES_MAX {
+        let mut api = ControlPlaneClient::new(channels[i % 3].clone());
+        let stream = with_timeout(async {
+            loop {
+                let mut request = Request::new(v1::WatchHistoryRequest {
+                    cluster: "main".into(),
+                    after_event: 0,
+                });
+                request.metadata_mut().insert("authorization", bearer("kept"));
+                match api.watch_history(request).await {
+                    Ok(stream) => return stream,
+                    Err(refusal) => assert_eq!(rules(&refusal), ["watch.bound"]),
+                }
+            }
+        });
+        others.push(stream.await);
+    }
     assert_eq!(rules(&watch(&channels[0], Some("kept")).await.unwrap_err()), ["watch.bound"]);
 }
 
