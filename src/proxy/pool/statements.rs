@@ -386,6 +386,9 @@ mod tests {
         for text in [
             "SELECT '10:00 today'::timestamp",
             "SELECT 'today UTC'::timestamptz",
+            "SELECT 'today 10:00 PM MET DST'::timestamptz",
+            "SELECT 'tomorrow at 10:00 pm on Monday America/New_York AD'::timestamptz",
+            "SELECT 'at now'::timestamptz",
             "SELECT 'now()'::timestamptz",
             "SELECT '[now,)'::tstzrange",
             "SELECT '{yesterday}'::date[]",
@@ -393,7 +396,7 @@ mod tests {
             statements.set(b"a", statement(text, &before));
             assert!(statements.depend_on_parse_time(), "{text}");
         }
-        for text in ["SELECT 'Buy now!'", "SELECT 'pay-now'", "SELECT 'Your order ships today'"] {
+        for text in ["SELECT 'Buy now!'", "SELECT 'pay-now'", "SELECT 'Order ships today'"] {
             statements.set(b"a", statement(text, &before));
             assert!(!statements.depend_on_parse_time(), "{text}");
         }

@@ -172,6 +172,13 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     start_as_primary(&a, 9).await;
     run(&a, INSERT).await;
     assert_rows(&a, 1000).await;
+
+    eprintln!("-- the saved files cannot be looked for");
+    stop(&a).await;
+    assert!(!a.db.restores_unlogged().await);
+    fs::remove_dir_all(pgdata.join("base")).unwrap();
+    fs::write(pgdata.join("base"), "").unwrap();
+    assert!(a.db.restores_unlogged().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
