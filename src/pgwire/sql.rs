@@ -96,26 +96,38 @@ fn unescape_quotes(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
 /// Words that PostgreSQL replaces with a time when it parses a constant.
 pub const TIME_WORDS: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 
+/// Other words that PostgreSQL accepts beside one of [`TIME_WORDS`], except for time zones.
+const DATE_KEYWORDS: &str = "ad allballs am at bc d dow doy dst epoch h infinity isodow isoyear j \
+    jd julian m mm on pm s t y mon monday tue tues tuesday wed weds wednesday thu thur thurs \
+    thursday fri friday sat saturday sun sunday";
+
 /// Whether a string constant may depend on the time at which PostgreSQL parses its statement. The
 /// word can be part of a range, an array or a row, or have a time of day and a time zone.
 pub fn is_relative_time(string: &[u8]) -> bool {
     string.split(|byte| b",\"(){}[]".contains(byte)).any(|field| {
-        let words = || {
-            let words = field.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_');
-            words.filter(|word| !word.is_empty())
-        };
-        let is_time =
-            |word: &[u8]| TIME_WORDS.iter().any(|time| word.eq_ignore_ascii_case(time.as_bytes()));
-        // Prose must not pin a session. `now` stands alone, and a day has at most `pm` and a zone.
-        match words().find(|word| is_time(word)) {
-            Some(word) if word.eq_ignore_ascii_case(b"now") => words().count() == 1,
+        // Prose must not pin a session. A day can have one time zone, and `now` has none.
+        match words(field).find(|word| is_one_of(word, TIME_WORDS)) {
+            Some(word) if word.eq_ignore_ascii_case(b"now") => has_only_date_words(field),
             Some(_) => {
                 let parts = field.split(u8::is_ascii_whitespace);
-                parts.filter(|part| part.first().is_some_and(u8::is_ascii_alphabetic)).count() <= 3
+                let names = parts.filter(|part| part.first().is_some_and(u8::is_ascii_alphabetic));
+                names.filter(|name| !has_only_date_words(name)).nth(1).is_none()
             }
             None => false,
         }
     })
+}
+
+fn has_only_date_words(text: &[u8]) -> bool {
+    words(text).all(|word| is_one_of(word, TIME_WORDS) || is_one_of(word, DATE_KEYWORDS.split(' ')))
+}
+
+fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split(|byte| !byte.is_ascii_alphabetic() && *byte != b'_').filter(|word| !word.is_empty())
+}
+
+fn is_one_of(word: &[u8], list: impl IntoIterator<Item = &'static str>) -> bool {
+    list.into_iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 /// Splits a message body at its first zero byte.
