@@ -50,7 +50,7 @@ pub trait PrimaryRole: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Lineage>> + Send;
 
     /// Checks whether the promotion may restore unlogged tables, whose rows a kill would lose. The
-    /// call has its own timeout.
+    /// call has its own timeout, and returns true if it cannot tell.
     fn restores_unlogged(&self) -> impl Future<Output = bool> + Send {
         async { false }
     }

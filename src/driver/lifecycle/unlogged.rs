@@ -110,7 +110,7 @@ impl PgDatabase {
         // The restore is not enabled yet, or was enabled before a restart of the agent.
         let pgdata = self.settings.layout.pgdata.clone();
         let check = blocking(move || unlogged::is_saved(&pgdata));
-        matches!(tokio::time::timeout(STATEMENT_TIMEOUT, check).await, Ok(Ok(Ok(true))))
+        !matches!(tokio::time::timeout(STATEMENT_TIMEOUT, check).await, Ok(Ok(Ok(false))))
     }
 
     /// Lets the promotion of the sealed standby restore its unlogged tables, if they are current.
