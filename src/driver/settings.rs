@@ -4,18 +4,12 @@
 use std::path::PathBuf;
 
 use quorate_postgres::auth::credentials::{self, Credentials, Login, Password};
+pub use quorate_postgres::auth::credentials::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use quorate_postgres::config::standby_names::StandbyNames;
 use quorate_postgres::data_dir::layout::{self, Layout};
 use quorate_types::{ClusterName, MemberName};
 
 use crate::security::keyring::Keyring;
-
-/// The superuser that `initdb` creates.
-pub const SUPERUSER: &str = "postgres";
-/// Role for walreceivers and base backups.
-pub const REPLICATION_USER: &str = "quorate_replication";
-/// Role for `pg_rewind` and for queries to other members.
-pub const REWIND_USER: &str = "quorate_rewind";
 
 /// Error in a member's settings.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_postgres::data_dir::standalone::{self, FileChanges, SUPERUSER};
+use quorate_postgres::auth::credentials::SUPERUSER;
+use quorate_postgres::data_dir::standalone::{self, FileChanges};
 use tar::{Builder, EntryType, Header};
 use tokio::runtime::Handle;
 

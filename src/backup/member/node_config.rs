@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_client::SOCKET;
 use quorate_config::{Config, ConfigProblem, PasswordRole, Secret, known_secrets};
 use quorate_host::atomic_file;
-use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::credentials::{Login, Password, SUPERUSER};
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::process::binaries::data_major_version;
 use quorate_postgres::process::os_user::{self, OsUser};
@@ -18,9 +18,6 @@ use crate::Repositories;
 use crate::repositories::{SecretSource, Secrets};
 use crate::retention::RetentionCounts;
 use crate::scheduler::{self, BackupPolicy};
-
-/// Fallback user for connecting to members if the passwordless login is rejected.
-pub(crate) const SUPERUSER: &str = "postgres";
 
 /// An error in setting up the backup process.
 #[derive(Debug, thiserror::Error)]

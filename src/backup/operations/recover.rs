@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_host::fs;
-use quorate_postgres::auth::credentials::{Login, Password};
+use quorate_postgres::auth::credentials::{Login, Password, SUPERUSER};
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::data_dir::standalone;
 use quorate_postgres::files;
@@ -36,7 +36,6 @@ use super::paused::PausedRestore;
 use super::replay_end::{ReplayEnd, find_unreplayed};
 use super::tablespace_guard::TablespaceGuard;
 use super::{fetch, spool, work_dir};
-use crate::member::node_config::SUPERUSER;
 use crate::repositories::OpenRepository;
 use crate::restore::{RecoverySettings, RecoveryTarget, TargetAction, server_in};
 use crate::wal::drops::EarlyStop;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_postgres::auth::credentials::SUPERUSER;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::data_dir::restore_swap::ExternalDirs;
 use quorate_postgres::data_dir::stale_subscriptions;
@@ -95,7 +96,7 @@ impl ServerCommands {
         let port = word(to.settings.get("port").unwrap_or(standalone::PORT));
         Self {
             start_command: format!("{as_user}{pg_ctl} start -D {data} -l {log}"),
-            connect_command: format!("{psql} -h {host} -p {port} -U {}", standalone::SUPERUSER),
+            connect_command: format!("{psql} -h {host} -p {port} -U {SUPERUSER}"),
             stop_command: format!("{as_user}{pg_ctl} stop -D {data}"),
         }
     }

@@ -9,6 +9,7 @@ use quorate_config::{Address, Config, LocalAccess};
 use quorate_host::atomic_file;
 use quorate_host::fs;
 use quorate_pb::v1;
+use quorate_postgres::auth::credentials::SUPERUSER;
 
 use crate::CommandContext;
 use crate::failure::Failure;
@@ -23,9 +24,6 @@ const CONNECT_TIMEOUT_S: u32 = 3;
 /// default that takes 15 minutes, or two hours on an idle connection.
 const KEEPALIVES: &str =
     "&keepalives_idle=5&keepalives_interval=2&keepalives_count=3&tcp_user_timeout=10000";
-
-/// The PostgreSQL superuser named in a member's password file.
-const SUPERUSER: &str = "postgres";
 
 /// Options of a connection string.
 #[derive(Debug, Clone, Args)]

@@ -15,6 +15,13 @@ use quorate_host::secret_file;
 use crate::files;
 use crate::process::os_user::OsUser;
 
+/// The superuser that `initdb` creates. The three names are the same in every cluster.
+pub const SUPERUSER: &str = "postgres";
+/// Role for walreceivers and base backups.
+pub const REPLICATION_USER: &str = "quorate_replication";
+/// Role for `pg_rewind` and for queries to other members.
+pub const REWIND_USER: &str = "quorate_rewind";
+
 /// Maximum password length in bytes.
 const PASSWORD_BYTES_MAX: usize = 512;
 

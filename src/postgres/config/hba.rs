@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_domain::spec::hba::{self, COLLATION_MISMATCH_DATABASE};
 
+use crate::auth::credentials::{REPLICATION_USER, REWIND_USER};
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
 use crate::data_dir::adopt::DEFAULT_RULES;
@@ -19,8 +20,7 @@ const SUPERUSER_IDENT_MAP: &str = "quorate_superuser";
 /// that the password can be tested. No such database has to exist.
 pub const PASSWORD_TEST_DATABASE: &str = "quorate_password_test";
 
-/// The replication user and the rewind user, which are the same in every cluster.
-pub(crate) const MEMBER_ROLES: [&str; 2] = ["quorate_replication", "quorate_rewind"];
+const MEMBER_ROLES: [&str; 2] = [REPLICATION_USER, REWIND_USER];
 
 /// Error for an invalid `pg_hba.conf` rule, `pg_ident.conf` line or member address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use quorate_config::is_setting_name;
 
+use crate::auth::credentials::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use crate::config::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE};
 use crate::config::hba;
 use crate::data_dir::adopt::{conf_files, parse_setting};
@@ -25,8 +26,6 @@ use crate::tools::controldata::FLOOR_SETTINGS;
 
 /// Port number in the name of the standalone server's Unix socket.
 pub const PORT: &str = "5432";
-/// Name of the PostgreSQL superuser, which is the same in every cluster.
-pub const SUPERUSER: &str = "postgres";
 
 const MAIN: &str = "postgresql.conf";
 const BASE: &str = "postgresql.base.conf";
@@ -449,8 +448,7 @@ impl<F: ConfigFiles> Inliner<'_, F> {
 /// Whether a line of `pg_hba.conf` is one that Quorate generates to admit its agent or the other
 /// cluster members.
 pub(crate) fn is_member_rule(line: &str) -> bool {
-    let [replication, rewind] = hba::MEMBER_ROLES;
-    hba::is_generated_rule(line, SUPERUSER, replication, rewind)
+    hba::is_generated_rule(line, SUPERUSER, REPLICATION_USER, REWIND_USER)
 }
 
 /// Whether a line of `pg_hba.conf` is one that [`convert`] adds.

@@ -12,6 +12,7 @@ use quorate_domain::member::standby_cluster::StandbyClusterMember;
 use quorate_domain::spec::StoredSpec;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::backup::BackupStatus;
+use quorate_postgres::auth::credentials::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use quorate_postgres::data_dir::adopt;
 use quorate_postgres::data_dir::replay_plan::{ReplayLock, ReplayPlan};
 use quorate_postgres::files;
@@ -25,7 +26,6 @@ use tokio::time::{Instant, sleep};
 use super::upgrade::SourceVersion;
 use super::{PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
-use crate::member::node_config::SUPERUSER;
 use crate::operations::configuration::read_newest;
 use crate::operations::promotion::FollowerPause;
 use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
@@ -144,7 +144,7 @@ impl StandbyMonitor<'_> {
         let from_files = || {
             let config = adopt::locate_config(job.data, &HostServices::default());
             let mut found = adopt::read(job.data, &config)?;
-            found.skip_generated_rules(SUPERUSER, "quorate_replication", "quorate_rewind");
+            found.skip_generated_rules(SUPERUSER, REPLICATION_USER, REWIND_USER);
             let (parameters, hba, ident) = (found.parameters, found.hba, found.ident);
             Ok::<_, adopt::Error>(ClusterSpec {
                 parameters,
