@@ -187,7 +187,8 @@ async fn defaults_that_change_during_a_login_are_kept() {
         LOCK pg_operator";
     run(&direct, change).await;
     let commit = async {
-        pooled.until_backends(2, "wait_event_type = 'Lock' AND query ~ 'hanode proxy'").await;
+        // Before PostgreSQL 14, the first query asks whether the server is a primary.
+        pooled.until_backends(2, "wait_event_type = 'Lock' AND query ~ 'SELECT'").await;
         run(&direct, "COMMIT").await;
     };
     let (dedicated, shared, ()) =
