@@ -117,10 +117,14 @@ impl SessionState {
         let reasons = [
             (!self.channels.is_empty(), PinReason::Listen),
             (self.needs_sequences, PinReason::Sequence),
-            (self.trace.is_seeded, PinReason::Seed),
             (self.statements.depend_on_parse_time(), PinReason::PreparedStatement),
         ];
         reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
+    }
+
+    /// Whether the proxy's own record may keep the session on its connection. An inspection decides.
+    pub(super) fn may_be_pinned(&self) -> bool {
+        self.trace.pin_reason.is_some() || self.trace.is_seeded || self.sticky_reason().is_some()
     }
 
     /// Withdraws the pin for settings of unknown names, because the server library has listed all.

@@ -39,7 +39,8 @@ pub(crate) struct SessionTracker {
     /// Reason why the session cannot migrate, for state that no query reveals.
     pub(crate) pin_reason: Option<(PinReason, &'static str)>,
     /// Whether a pooled session may have set a seed. Unlike [`SettingNames::sets_seed`], this
-    /// includes stored code, and a call in a string that a function could execute.
+    /// includes stored code, and a call in a string that a function could execute. It therefore
+    /// does not pin a session to a standby that the proxy has chosen.
     pub(crate) is_seeded: bool,
     /// The current transaction may have used a sequence.
     pub(crate) advanced_sequence: bool,

@@ -156,8 +156,7 @@ impl Attachment<'_> {
             Some(pending) => self.prove_unchanged(pending).await?,
             None => {
                 session.mobility == Mobility::Free
-                    && session.trace.pin_reason.is_none()
-                    && session.sticky_reason().is_none()
+                    && !session.may_be_pinned()
                     && self.is_reported_unchanged()
             }
         };
@@ -327,8 +326,7 @@ impl Attachment<'_> {
         let (session, catalog) = (&self.client.session, self.server.catalog.clone());
         let (proofs, isolation) = (&catalog.proofs, session.isolation);
         if pending.leftover() != LeftoverState::Nothing
-            || session.trace.pin_reason.is_some()
-            || session.sticky_reason().is_some()
+            || session.may_be_pinned()
             // Its default isolation level may have changed.
             || proofs.has_reloaded_since(self.client.inspected_at)
         {
