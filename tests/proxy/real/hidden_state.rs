@@ -254,7 +254,11 @@ async fn a_privileged_setting_from_stored_code_is_not_lost() {
 async fn a_seed_from_stored_code_stays_with_its_client() {
     let schema = "CREATE VIEW seeds AS SELECT setseed(0.5)::text; \
         CREATE FUNCTION seed() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM setseed(0.5); END'";
-    for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
+    let mut primaries = vec![Postgres::primary()];
+    if let Some(primary) = primary_with_library() {
+        primaries.push(assert_a_seed_from_table_data_pins(primary).await);
+    }
+    for primary in primaries {
         let pooled = PoolFixture::start_on(primary, schema, |_| {}).await;
         for sql in ["SELECT seed()", "TABLE seeds"] {
             let mut numbers = Vec::new();
@@ -267,6 +271,39 @@ async fn a_seed_from_stored_code_stays_with_its_client() {
         }
         assert_only_seeded_sessions_end(&pooled).await;
     }
+}
+
+/// No stored code may mention a seed yet, so that only the server library can notice this one.
+async fn assert_a_seed_from_table_data_pins(primary: Postgres) -> Postgres {
+    let schema = "CREATE TABLE script AS SELECT '' AS line; \
+        CREATE FUNCTION replay() RETURNS void LANGUAGE plpgsql AS \
+          'BEGIN EXECUTE (SELECT line FROM script); END'";
+    let pooled = PoolFixture::start_on(primary, schema, |_| {}).await;
+    let mut clients = Vec::new();
+    for (line, is_seed) in [
+        ("SELECT setseed(0.5)", true),
+        ("SET LOCAL seed = 0.5", true),
+        ("SELECT set_config('seed', '0.5', true)", true),
+        ("RESET seed; SELECT random()", false),
+    ] {
+        pooled.administer(&format!("UPDATE script SET line = $${line}$$")).await;
+        let (reference, client) = (direct(&pooled).await, pooled.client("SELECT replay()").await);
+        run(&reference, "SELECT replay()").await;
+        pooled.interpose().await;
+        let expected = value_or_sqlstate(&reference, "SELECT random()").await;
+        let found = value_or_sqlstate(&client, "SELECT random()").await;
+        assert_eq!(found == expected, is_seed, "{line}");
+        clients.push((client, line, is_seed));
+    }
+    switch_over(&pooled, 1).await;
+    for (client, line, is_seed) in clients {
+        match is_seed {
+            true => assert_ends(&client, line).await,
+            false => run(&client, "SELECT").await,
+        }
+    }
+    pooled.administer("DROP FUNCTION replay").await;
+    pooled.primary
 }
 
 /// No query returns a seed, so it cannot move in a switchover or in a failover.
