@@ -195,7 +195,19 @@ impl LocalCatalog {
         QueryRequest::run(sql, |request| self.requests.try_send(request).is_ok()).await
     }
 
-    pub(crate) async fn query_at(&self, server: &FallbackServer, sql: String) -> Option<Vec<Row>> {
+    /// Like [`Self::query`], but then tries `fallback`.
+    pub(crate) async fn query_with_fallback(
+        &self,
+        fallback: &FallbackServer,
+        sql: String,
+    ) -> Option<Vec<Row>> {
+        match self.query(sql.clone()).await {
+            Some(rows) => Some(rows),
+            None => self.query_at(fallback, sql).await,
+        }
+    }
+
+    async fn query_at(&self, server: &FallbackServer, sql: String) -> Option<Vec<Row>> {
         let enqueue = |request| self.remote_requests.try_send((server.clone(), request)).is_ok();
         QueryRequest::run(sql, enqueue).await
     }
@@ -352,10 +364,7 @@ impl LocalCatalog {
     /// Reads the first 512 bytes of a member's `pg_control`, which is the part in use.
     pub(crate) async fn control_file(&self, fallback: &FallbackServer) -> Option<Vec<u8>> {
         let sql = "SELECT encode(pg_read_binary_file('global/pg_control', 0, 512), 'hex')";
-        let mut rows = match self.query(sql.to_owned()).await {
-            Some(rows) => rows,
-            None => self.query_at(fallback, sql.to_owned()).await?,
-        };
+        let mut rows = self.query_with_fallback(fallback, sql.to_owned()).await?;
         unhex(&rows.pop()?.pop()??)
     }
 }

@@ -235,12 +235,8 @@ async fn configured(port: &ProxyPort, address: &str, name: &[u8]) -> Result<Vec<
     let catalog = port.cluster.verifiers.as_ref().ok_or_else(|| cannot_keep(name))?;
     let rows = "pg_file_settings WHERE name LIKE '%.%' ORDER BY seqno";
     let sql = format!("SELECT {}", hex_array("concat(name, '=', setting)", rows));
-    let mut rows = catalog.query(sql.clone()).await;
-    if rows.is_none() {
-        let server =
-            FallbackServer { connector: port.connector.clone(), address: address.to_owned() };
-        rows = catalog.query_at(&server, sql).await;
-    }
+    let server = FallbackServer { connector: port.connector.clone(), address: address.to_owned() };
+    let rows = catalog.query_with_fallback(&server, sql).await;
     let array = rows.and_then(|mut rows| rows.pop()?.pop()?).ok_or_else(|| {
         LoginFailure::TryNextServer(
             "could not read the custom settings of the configuration files".to_owned(),
