@@ -174,16 +174,19 @@ async fn defaults_that_change_during_a_login_are_kept() {
     };
     let state = "SELECT concat_ws('|', current_setting('search_path'), interval '1 day', \
         current_setting('bytea_output'), current_setting('app.' || 'changed'), \
-        nullif(current_setting('app.' || 'added', true), ''))";
+        nullif(current_setting('app.' || 'added', true), ''), \
+        current_setting('xmlbinary'), current_setting('xmloption'))";
     pooled.administer("CREATE DATABASE raced").await;
     let setup = "ALTER ROLE app SUPERUSER; ALTER DATABASE raced SET search_path = a; \
-        ALTER DATABASE raced SET IntervalStyle = iso_8601; ALTER DATABASE raced SET app.changed = 1";
+        ALTER DATABASE raced SET IntervalStyle = iso_8601; ALTER DATABASE raced SET app.changed = 1; \
+        ALTER DATABASE raced SET xmlbinary = hex; ALTER ROLE app IN DATABASE raced SET xmloption = document";
     pooled.administer(setup).await;
     let direct_port: SocketAddr = ([127, 0, 0, 1], pooled.primary.port).into();
     let direct = connect(direct_port).await;
     let change = "BEGIN; ALTER DATABASE raced SET search_path = b; \
         ALTER DATABASE raced SET IntervalStyle = postgres; ALTER DATABASE raced SET bytea_output = escape; \
         ALTER DATABASE raced SET app.changed = 2; ALTER DATABASE raced SET app.added = 2; \
+        ALTER DATABASE raced RESET xmlbinary; ALTER ROLE app IN DATABASE raced RESET ALL; \
         LOCK pg_operator";
     run(&direct, change).await;
     let commit = async {
@@ -196,7 +199,10 @@ async fn defaults_that_change_during_a_login_are_kept() {
     let (later, later_direct) = (connect(pooled.port).await, connect(direct_port).await);
     let (old, new) =
         (value_or_sqlstate(&direct, state).await, value_or_sqlstate(&later_direct, state).await);
-    assert_eq!([old.as_str(), new.as_str()], ["a|P1D|hex|1", "b|1 day|escape|2|2"]);
+    assert_eq!(
+        [old.as_str(), new.as_str()],
+        ["a|P1D|hex|1|hex|document", "b|1 day|escape|2|2|base64|content"]
+    );
     assert_eq!(value_or_sqlstate(&later, state).await, new);
     switch_over(&pooled, 1).await;
     until("the dedicated session migrates", async || {
