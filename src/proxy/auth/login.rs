@@ -199,7 +199,7 @@ pub(crate) async fn authenticate_client(
         return Ok(authenticated);
     }
     if authenticated.keys.is_some() && authenticated.identity.is_none() {
-        authenticated.identity = LoginIdentity::query(&mut authenticated.server).await?;
+        authenticated.identity = LoginIdentity::query(&mut authenticated.server, start).await?;
     }
     // Without an identity, the proxy could not tell whether another login reaches the same role.
     let role = authenticated.identity.as_ref().map(|identity| identity.role);

@@ -5,11 +5,13 @@
 //! and `RESET` returns to them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 
 use quorate_pgwire::error_response::ErrorResponse;
+use quorate_types::lock::MutexExt;
 
 use super::LoginFailure;
-use super::identity::library_settings;
+use super::identity::{library_settings, settings_from_catalog};
 use crate::auth::local_catalog::unhex;
 use crate::auth::remote_catalog::FallbackServer;
 use crate::frontend::startup::StartupMessage;
@@ -51,6 +53,13 @@ const IGNORED_PREFIXES: [&str; 5] =
 /// The prefixes of common libraries that define their settings only at their first use, and would
 /// then warn about an empty value.
 const LATE_PREFIXES: [&str; 5] = ["hnsw.", "ivfflat.", "pg_trgm.", "plpgsql.", "postgis."];
+/// Maximum number of entries in [`FROM_FILES`], which is cleared when it is full.
+const FROM_FILES_MAX: usize = 1000;
+
+/// Lists of values that a backend had from no default. Each begins with the time at which the
+/// configuration files were loaded, which tells servers and reloads apart. Asking for the sources
+/// at every login would add over a millisecond to it.
+static FROM_FILES: Mutex<BTreeSet<Vec<u8>>> = Mutex::new(BTreeSet::new());
 
 /// Setting values by their names in lower case, both in the server's encoding.
 type Values<'a> = BTreeMap<Vec<u8>, &'a [u8]>;
@@ -71,13 +80,14 @@ pub(crate) struct LoginDefaults {
     /// The values of [`KEPT`] and of the custom settings in `stored`, wherever they came from.
     effective: Vec<u8>,
     /// The entries of `pg_db_role_setting`, by rising precedence. `None` if they may not be read.
-    /// They may have changed since the login.
+    /// They may have changed since the login. See also [`Self::add_removed`].
     stored: Option<Vec<u8>>,
 }
 
 impl LoginDefaults {
     /// Returns the SQL for the two columns that [`Self::parse`] takes, which needs at most the
-    /// privileges of `access`. `role` and `database` are expressions for OIDs.
+    /// privileges of `access`. `role` and `database` are expressions for OIDs. With full access, a
+    /// third column is for [`Self::add_removed`].
     pub(super) fn columns(role: &str, database: &str, access: DefaultsAccess) -> String {
         let current = |from: &str| {
             hex_array("pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))", from)
@@ -97,7 +107,10 @@ impl LoginDefaults {
                     "(SELECT pg_catalog.split_part(pg_catalog.unnest(setconfig), '=', 1) \
                      FROM {rows}) s(n) WHERE n OPERATOR(pg_catalog.~~) '%.%'"
                 ));
-                format!("pg_catalog.array_cat({effective}, {custom}), {stored}")
+                // The client's settings must not affect the format.
+                let loaded_at = "pg_catalog.encode(\
+                    pg_catalog.timestamptz_send(pg_catalog.pg_conf_load_time()), 'hex')";
+                format!("pg_catalog.array_cat({effective}, {custom}), {stored}, {loaded_at}")
             }
             DefaultsAccess::Catalog => format!("{effective}, {stored}"),
             DefaultsAccess::Revoked => format!("{effective}, NULL"),
@@ -106,6 +119,37 @@ impl LoginDefaults {
 
     pub(super) fn parse(effective: &str, stored: Option<&str>) -> Self {
         Self { effective: decode(effective), stored: stored.map(decode) }
+    }
+
+    /// Adds the defaults of [`KEPT`] that the new connection `server` has got, and that were removed
+    /// before the catalog was read. They would pass for values from the configuration files.
+    /// PostgreSQL lists no custom setting that an extension has not defined.
+    pub(super) async fn add_removed(
+        &mut self,
+        server: &mut MessageStream,
+        start: &StartupMessage,
+        loaded_at: &str,
+    ) -> Result<(), LoginFailure> {
+        let Some(stored) = &mut self.stored else { return Ok(()) };
+        let (known, mut others) = (values(stored), values(&self.effective));
+        others.retain(|name, _| !known.contains_key(name) && start.has_setting(name) != Some(true));
+        let key = [loaded_at.as_bytes(), encode(&others).as_slice()].concat();
+        if FROM_FILES.lock_unpoisoned().contains(&key) {
+            return Ok(());
+        }
+        let Some(applied) = settings_from_catalog(server).await? else { return Ok(()) };
+        // `pg_settings` omits `role`, which no file can set.
+        others
+            .retain(|name, value| applied.contains(name) || (name == b"role" && *value != b"none"));
+        stored.extend(encode(&others));
+        if others.is_empty() {
+            let mut from_files = FROM_FILES.lock_unpoisoned();
+            if from_files.len() >= FROM_FILES_MAX {
+                from_files.clear();
+            }
+            from_files.insert(key);
+        }
+        Ok(())
     }
 
     /// Encodes the stored defaults, and the values that differ from them because the catalog has
@@ -253,6 +297,14 @@ fn values(entries: &[u8]) -> Values<'_> {
     let mut values = Values::new();
     values.extend(entries);
     values
+}
+
+/// The inverse of [`values`].
+fn encode(values: &Values<'_>) -> Vec<u8> {
+    values
+        .iter()
+        .flat_map(|(name, &value)| [name.as_slice(), b"=", value, b"\0"].concat())
+        .collect()
 }
 
 /// Whether a backend that has applied the default `stored` may show it as `actual`. PostgreSQL

@@ -57,7 +57,10 @@ fn identity_query(database: &str, access: DefaultsAccess) -> String {
 
 impl LoginIdentity {
     /// Queries a new connection. `None` if the server refuses the query, or the role was dropped.
-    pub(super) async fn query(server: &mut MessageStream) -> Result<Option<Self>, LoginFailure> {
+    pub(super) async fn query(
+        server: &mut MessageStream,
+        start: &StartupMessage,
+    ) -> Result<Option<Self>, LoginFailure> {
         let ask = async {
             // The client's statement_timeout applies until the first statement has run.
             for query in IDENTITY_QUERIES.iter().chain(IDENTITY_QUERIES.iter()) {
@@ -69,20 +72,26 @@ impl LoginIdentity {
             }
             Ok(Vec::new())
         };
-        match timeout(QUERY_TIMEOUT, ask).await {
-            Ok(Ok(rows)) => Ok(rows.first().and_then(Self::parse)),
-            Ok(Err(error)) => Err(unidentified(&error.to_string())),
-            Err(_) => Err(unidentified("timed out")),
+        let rows = match timeout(QUERY_TIMEOUT, ask).await {
+            Ok(Ok(rows)) => rows,
+            Ok(Err(error)) => return Err(unidentified(&error.to_string())),
+            Err(_) => return Err(unidentified("timed out")),
+        };
+        let Some(row) = rows.first() else { return Ok(None) };
+        let Some(effective) = text(row, 3) else { return Ok(None) };
+        let mut defaults = LoginDefaults::parse(effective, text(row, 4));
+        if let Some(loaded_at) = text(row, 5) {
+            defaults.add_removed(server, start, loaded_at).await?;
         }
+        Ok(Self::parse(row, defaults))
     }
 
-    fn parse(row: &Row) -> Option<Self> {
-        let text = |column: usize| str::from_utf8(row.get(column)?.as_deref()?).ok();
+    fn parse(row: &Row, defaults: LoginDefaults) -> Option<Self> {
         Some(Self {
-            role: text(0)?.parse().ok()?,
-            database: text(2)?.parse().ok()?,
-            major: text(1)?.parse::<u32>().ok()? / 10_000,
-            defaults: Arc::new(LoginDefaults::parse(text(3)?, text(4))),
+            role: text(row, 0)?.parse().ok()?,
+            database: text(row, 2)?.parse().ok()?,
+            major: text(row, 1)?.parse::<u32>().ok()? / 10_000,
+            defaults: Arc::new(defaults),
         })
     }
 
@@ -103,20 +112,43 @@ impl LoginIdentity {
     }
 }
 
-/// Returns the names of the settings that a new connection's libraries have defined, in lower case.
+fn text(row: &Row, column: usize) -> Option<&str> {
+    str::from_utf8(row.get(column)?.as_deref()?).ok()
+}
+
+/// Returns the names of the settings that a new connection's libraries have defined.
 pub(super) async fn library_settings(
     server: &mut MessageStream,
 ) -> Result<Vec<Vec<u8>>, LoginFailure> {
-    let query = format!(
-        "{QUERY_PREFIX} name FROM pg_catalog.pg_show_all_settings() \
-         WHERE name OPERATOR(pg_catalog.~~) '%.%'"
-    );
-    let failed = |reason: &str| {
-        LoginFailure::TryNextServer(format!("could not list the settings of extensions: {reason}"))
-    };
+    setting_names(server, "name OPERATOR(pg_catalog.~~) '%.%'").await.map_err(|error| {
+        LoginFailure::TryNextServer(format!("could not list the settings of extensions: {error}"))
+    })
+}
+
+/// Returns the names of the settings that a new connection has got from `pg_db_role_setting`.
+/// `None` if the server refuses the query.
+pub(super) async fn settings_from_catalog(
+    server: &mut MessageStream,
+) -> Result<Option<Vec<Vec<u8>>>, LoginFailure> {
+    let condition = "source OPERATOR(pg_catalog.=) ANY ('{global,database,user,database user}')";
+    match setting_names(server, condition).await {
+        Ok(names) => Ok(Some(names)),
+        Err(QueryError::Rejected(_)) => Ok(None),
+        Err(error) => Err(LoginFailure::TryNextServer(format!(
+            "could not read the sources of the settings: {error}"
+        ))),
+    }
+}
+
+/// Returns the names in `pg_settings` that meet a condition, in lower case.
+async fn setting_names(
+    server: &mut MessageStream,
+    condition: &str,
+) -> Result<Vec<Vec<u8>>, QueryError> {
+    let query =
+        format!("{QUERY_PREFIX} name FROM pg_catalog.pg_show_all_settings() WHERE {condition}");
     let rows = timeout(QUERY_TIMEOUT, simple_query(server, &query)).await;
-    let rows =
-        rows.map_err(|_| failed("timed out"))?.map_err(|error| failed(&error.to_string()))?;
+    let rows = rows.map_err(|elapsed| QueryError::Io(elapsed.into()))??;
     Ok(rows.iter().flatten().flatten().map(|name| name.to_ascii_lowercase()).collect())
 }
 

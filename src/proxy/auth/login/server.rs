@@ -28,7 +28,7 @@ pub(crate) async fn reauthenticate(
     };
     // The keys alone do not show it: a new role may have the same verifier, or the server may trust
     // the proxy.
-    authenticated.identity = LoginIdentity::query(&mut authenticated.server).await?;
+    authenticated.identity = LoginIdentity::query(&mut authenticated.server, start).await?;
     if authenticated.identity.as_ref().ok_or_else(|| unidentified("the query failed"))?.role != oid
     {
         return Err(LoginFailure::Refused(ErrorResponse {
