@@ -79,6 +79,8 @@ enum
 	RAN_UNKNOWN_CODE = 16,
 	SETTINGS_INCOMPLETE = 32,
 	LOADED_LIBRARY = 64,
+	/* Until the proxy replaces the seed. This is the last flag that fits the proxy's byte. */
+	HAS_SEED = 128,
 };
 
 #define SET_CONFIG_OID 2078
@@ -98,7 +100,7 @@ static const struct
 	{"setval", USED_SEQUENCE},
 	{"set_config", TOUCHED_SETTINGS},
 	{"random", USED_RANDOM},
-	{"setseed", USED_RANDOM},
+	{"setseed", USED_RANDOM | HAS_SEED},
 	{"clock_timestamp", 0},
 	{"currval", 0},
 	{"gen_random_uuid", 0},
@@ -155,6 +157,7 @@ static ExecutorFinish_hook_type next_executor_finish;
 static object_access_hook_type next_object_access;
 static needs_fmgr_hook_type next_needs_fmgr;
 static fmgr_hook_type next_fmgr;
+static GucRealAssignHook next_assign_seed;
 
 static bool
 starts_with(const char *text, const char *prefix)
@@ -166,6 +169,9 @@ static void
 raise_flags(int raised)
 {
 	flags |= raised;
+	/* The proxy's seed is for the next client, who must not be pinned for it. */
+	if ((raised & HAS_SEED) && is_proxy_statement())
+		flags &= ~HAS_SEED;
 	if (raised & TOUCHED_SETTINGS)
 	{
 		settings_outdated = true;
@@ -521,6 +527,15 @@ on_function_call(FmgrHookEventType event, FmgrInfo *function, Datum *private)
 		begin_call(function);
 }
 
+/* Sees SET, set_config and SET clauses. "extra" is zero if no seed is set, as in a rollback. */
+static void
+on_assign_seed(double value, void *extra)
+{
+	if (*(int *) extra)
+		raise_flags(USED_RANDOM | HAS_SEED);
+	next_assign_seed(value, extra);
+}
+
 /* An identity column uses its sequence without calling a function. */
 static void
 note_identity_columns(List *range_table)
@@ -841,6 +856,7 @@ void
 _PG_init(void)
 {
 	const char *extensions = GetConfigOption("quorate.stateless_extensions", true, false);
+	struct config_real *seed = (struct config_real *) find_setting("seed");
 	MemoryContext caller;
 
 	define_catalog_stamp();
@@ -878,6 +894,8 @@ _PG_init(void)
 	needs_fmgr_hook = on_function_lookup;
 	next_fmgr = fmgr_hook;
 	fmgr_hook = on_function_call;
+	next_assign_seed = seed->assign_hook;
+	seed->assign_hook = on_assign_seed;
 	next_comm_methods = PqCommMethods;
 	comm_methods = *PqCommMethods;
 	comm_methods.putmessage = on_message;

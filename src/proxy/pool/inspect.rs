@@ -142,6 +142,7 @@ impl Inspection<'_> {
         if library.is_active() && library.may_have(flag::LOADED_LIBRARY) {
             self.session.trace.pin_reason = Some((PinReason::Library, "it has loaded a library"));
         }
+        self.session.trace.is_seeded |= library.is_active() && library.may_have(flag::HAS_SEED);
         // The pin for unknown names also stands for the private state of C code.
         let is_fully_listed = listed.is_some() && !may_have_run_c;
         if is_fully_listed {

@@ -37,6 +37,8 @@ pub(super) mod flag {
     pub(in crate::pool) const RAN_UNKNOWN_CODE: u8 = 16;
     pub(super) const SETTINGS_INCOMPLETE: u8 = 32;
     pub(in crate::pool) const LOADED_LIBRARY: u8 = 64;
+    /// A client has set a seed since the proxy did. Older builds of the library never report it.
+    pub(in crate::pool) const HAS_SEED: u8 = 128;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,6 +260,7 @@ mod tests {
             ("2|0|none|s|TimeZone|UTC|", false),
             ("1|8|none|s|TimeZone|UTC|", false),
             ("1|64|none|s|TimeZone|UTC|", false),
+            ("1|128|none|s|TimeZone|UTC|", false),
             ("1|0|admin|s|TimeZone|UTC|", false),
             ("1|0|none|s|TimeZone|GMT|", false),
             ("1|0|none|e|app.tenant||s|TimeZone|UTC|", false),

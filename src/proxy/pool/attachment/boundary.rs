@@ -140,7 +140,7 @@ impl Attachment<'_> {
         let pending = self.take_verdict();
         let earlier_path = SearchPath::of(&self.client.session);
         let session = &mut self.client.session;
-        // The server library does not count a seed as a reason to inspect.
+        // An older build of the server library does not report a seed.
         if let Some(scan) = self.server.catalog.latest()
             && scan.settings.had_recently(&Effect::Seeds, &session.trace.names.mentions)
         {

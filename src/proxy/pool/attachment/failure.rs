@@ -195,8 +195,8 @@ impl Attachment<'_> {
         self.exchange.observed.has_lasting_change || may_be_outdated
     }
 
-    /// Whether the session may have set a seed, which neither a rollback undoes nor the server
-    /// library reports.
+    /// Whether the session may have set a seed. A rollback does not undo that, and the server
+    /// library reports it only after the transaction.
     fn may_have_seed(&self) -> bool {
         let trace = &self.client.session.trace;
         let is_from_code = self.server.catalog.latest().is_some_and(|catalog| {
