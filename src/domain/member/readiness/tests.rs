@@ -8,19 +8,22 @@ use quorate_types::{Epoch, Lsn};
 
 use super::{CheckResult, NO_ANSWER, ReadinessCheck, ReadinessSchedule};
 use crate::fixture::{
-    Bench, TestLeader, at_ms, holder, m, primary, report, rules, sealed, sealed_report, standby,
+    Bench, TestLeader, activation, any, at_ms, grant, holder, m, primary, promotion, report, rules,
+    sealed, sealed_report, standby,
 };
 use crate::plan::tests::{ended_report, grantee, healthy_cluster};
-use crate::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, check_restart, check_switchover};
+use crate::plan::{
+    CATCH_UP_START_TIMEOUT, DATA_LOSS_DELAY, OperationProblem, check_restart, check_switchover,
+};
 use crate::protocol::catch_up;
 use crate::protocol::lineage::Lineage;
-use crate::state::CloseReason;
 use crate::state::alarm::{Alarm, AlarmCode};
 use crate::state::cause::CauseKind;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 use crate::state::operation::Restart;
+use crate::state::{CloseReason, SynchronousMode};
 
 fn failing(mut report: MemberReport, check: &ReadinessCheck) -> MemberReport {
     report.alarms.push(Alarm::with_subject(AlarmCode::ReadinessCheck, check.subject(), "broken"));
@@ -127,6 +130,16 @@ fn failed_catch_ups(defect: fn(MemberReport) -> MemberReport, restarts: bool) ->
     leader.observed.level = FeatureLevel::THIRD;
     leader.receive("a", ended_report("a", 2, true));
     bench.ok(leader.plan(&bench).proposal.unwrap());
+    failover_decisions(bench, leader, defect, restarts)
+}
+
+/// Like [`failed_catch_ups`], for a cluster whose epoch is already closed.
+fn failover_decisions(
+    mut bench: Bench,
+    mut leader: TestLeader,
+    defect: fn(MemberReport) -> MemberReport,
+    restarts: bool,
+) -> Vec<String> {
     let mut decisions = Vec::new();
     while bench.state().epoch == Epoch(2) && decisions.len() < 10 {
         leader.receive("b", defect(sealed_report(&sealed_at(&bench, "b", 900))));
@@ -159,6 +172,29 @@ fn each_standby_gets_one_attempt_to_catch_up() {
 #[test]
 fn standbys_get_three_attempts_to_catch_up_from_a_full_disk() {
     assert_eq!(failed_catch_ups(full, true), ["c catches up", "d catches up"].repeat(3));
+}
+
+#[test]
+fn standbys_get_three_attempts_to_catch_up_before_a_lossy_grant() {
+    let mut bench = Bench::initial("a b c d e", SynchronousMode::Async, 1);
+    bench.control.clusters.update_all(|c| c.spec.max_lag_bytes = Some(1000));
+    bench.ok(grant(&bench, "a", vec![holder("a", 2, 1, 100, 1)], any(2, 0, "")));
+    bench.ok(promotion(&bench, 200));
+    bench.ok(activation(&bench));
+    let mut leader = TestLeader::new();
+    leader.observed.level = FeatureLevel::THIRD;
+    leader.observed.observe_state(bench.state(), leader.now);
+    leader.receive("a", primary("a", 2, "", None));
+    // The failover may discard the WAL of members whose promotion has recently failed.
+    leader.observed.failed_promotions = [(m("b"), leader.now), (m("e"), leader.now)].into();
+    leader.receive("a", ended_report("a", 2, true));
+    bench.close(CloseReason::Crashed, true);
+    leader.plan(&bench);
+    leader.advance_ms(DATA_LOSS_DELAY.as_millis() as u64);
+
+    let mut expected = ["c catches up", "d catches up"].repeat(3);
+    expected.push("c");
+    assert_eq!(failover_decisions(bench, leader, |report| report, true), expected);
 }
 
 #[test]
