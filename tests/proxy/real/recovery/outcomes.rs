@@ -172,9 +172,15 @@ async fn a_commit_whose_id_the_new_primary_has_not_reached_fails() {
 async fn a_commit_stays_unknown_if_stored_code_may_have_notified() {
     let trigger = "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY news; RETURN NULL; END'; \
         CREATE TRIGGER f AFTER DELETE ON t EXECUTE FUNCTION f()";
-    for (schema, setup) in [
-        (trigger, "Q BEGIN; DELETE FROM t"),
-        ("CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a", "Q BEGIN; TABLE v"),
+    let view = "CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a";
+    let dynamic = "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS \
+        $$BEGIN EXECUTE 'NOT' || 'IFY news'; RETURN 1; END$$; CREATE VIEW v AS SELECT f()";
+    let mut failed = Vec::new();
+    for (schema, setup, before_reply) in [
+        (trigger, "Q BEGIN; DELETE FROM t", ""),
+        (trigger, "Q BEGIN; DELETE FROM t", "DROP TRIGGER f ON t"),
+        (view, "Q BEGIN; TABLE v", ""),
+        (dynamic, "Q BEGIN; TABLE v", ""),
     ] {
         let failover = Failover::start(true, schema).await;
         failover.stall_commits().await;
@@ -185,10 +191,11 @@ async fn a_commit_stays_unknown_if_stored_code_may_have_notified() {
         let mut notifier = RawClient::after(failover.proxy.rw, setup).await;
         notifier.start("Q COMMIT").await;
         until_backends(&failover.admin, 1, "wait_event_type = 'Lock'").await;
-        failover.promote().await;
+        failover.promote().await.batch_execute(before_reply).await.expect(before_reply);
         failover.activate();
-        assert_eq!(notifier.replies().await, "[08007]", "{schema}");
+        failed.extend((notifier.replies().await != "[08007]").then_some((schema, before_reply)));
     }
+    assert!(failed.is_empty(), "{failed:?}");
 }
 
 const UNKNOWN: [Commit; 1] = [(BEGIN, "Q COMMIT", "[08007]")];

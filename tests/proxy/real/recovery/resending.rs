@@ -4,6 +4,9 @@ use super::*;
 
 const SCHEMA: &str = "CREATE FUNCTION claim() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (0) RETURNING k'; \
     CREATE VIEW claims AS SELECT claim()";
+/// Writes in spite of its declaration.
+const DISGUISED: &str = "CREATE FUNCTION disguised(int, int) RETURNS int IMMUTABLE LANGUAGE plpgsql \
+    AS 'BEGIN RETURN claim(); END'";
 /// Sleeps on the first primary only.
 const SLOW_READ: &str =
     "SELECT pg_sleep(CASE WHEN current_setting('quorate.promotion', true) IS NULL THEN 600 END)";
@@ -90,8 +93,17 @@ async fn a_statement_in_one_string_with_begin_is_checked() {
         ("Q", "Q BEGIN; TABLE claims", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT (0::oid).lo_create", "[40001]<E>"),
         ("Q", "Q BEGIN; TABLE t; DELETE FROM t", "[40001]<E>"),
+        ("Q", "Q BEGIN; SELECT every(k) FROM t", "[40001]<E>"),
+        ("Q", "Q BEGIN; SELECT replace(1::positive::text, '1', '2')", "CTDC<T>"),
     ];
-    lose_host(Failover::start(false, SCHEMA).await, &cases).await;
+    let schema = format!(
+        "{SCHEMA}; {DISGUISED}; CREATE AGGREGATE every(int) (sfunc = disguised, stype = int); \
+         CREATE FUNCTION is_positive(int) RETURNS bool IMMUTABLE LANGUAGE sql AS 'SELECT sign($1) > 0'; \
+         CREATE DOMAIN positive int CHECK (is_positive(VALUE))"
+    );
+    let failover = Failover::start(false, &schema).await;
+    failover.admin.batch_execute("CREATE EXTENSION citext").await.expect("create the extension");
+    lose_host(failover, &cases).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,6 +169,9 @@ async fn a_read_that_may_write_is_not_resent() {
     let constraint = "ALTER DOMAIN d ADD CONSTRAINT c CHECK (claim() = 0)";
     let foreign = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w; \
         CREATE FOREIGN TABLE f () INHERITS (t) SERVER s";
+    let operator = format!(
+        "{DISGUISED}; CREATE OPERATOR ### (function = disguised, leftarg = int, rightarg = int)"
+    );
     let mut resent = Vec::new();
     for (at_start, after_login, read, before_reply) in [
         ("", "", "TABLE claims", ""),
@@ -165,6 +180,7 @@ async fn a_read_that_may_write_is_not_resent() {
         ("", view, "TABLE v", "DROP VIEW v; VACUUM pg_rewrite, pg_depend"),
         ("CREATE DOMAIN d int", constraint, "SELECT 1::d", "ALTER DOMAIN d DROP CONSTRAINT c"),
         ("CREATE DOMAIN d int CHECK (pg_notify('c', '')::text = '')", "", "SELECT 1::d", ""),
+        (operator.as_str(), "", "SELECT 1 ### 1", ""),
         ("", foreign, "TABLE t", "DROP FOREIGN TABLE f"),
         ("", function, "SELECT one.f FROM one", "DROP FUNCTION f"),
     ] {
@@ -241,7 +257,10 @@ async fn a_standby_read_of_a_replaced_view_is_not_resent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn views_are_examined_with_nonstandard_strings() {
-    let schema = format!("{SCHEMA}; ALTER ROLE app SET standard_conforming_strings = off");
+    let schema = format!(
+        "{SCHEMA}; {DISGUISED}; CREATE OR REPLACE VIEW claims AS SELECT disguised(k, k) AS claim FROM t; \
+         ALTER ROLE app SET standard_conforming_strings = off"
+    );
     assert_eq!(lose_standby(&schema, "").await, "[40001]<I>");
 }
 
