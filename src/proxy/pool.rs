@@ -67,7 +67,7 @@ mod unpooled;
 
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;
-pub(crate) use catalog::{DatabaseScans, ScanRegistry, UnseenCode};
+pub(crate) use catalog::{DatabaseScans, STATELESS_EXTENSIONS, ScanRegistry, UnseenCode};
 pub(crate) use client::serve;
 pub(crate) use exchange::internal_query;
 pub(crate) use library::load_for_stamp;

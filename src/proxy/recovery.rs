@@ -5,6 +5,7 @@
 //!   commit_probe  reads a transaction's ID before its commit is sent
 //!   decision      whether to resend, and whether a commit succeeded, without I/O
 //!   code_version  shows that the catalogs are those that a read has used
+//!   stored_code   follows functions and views to side effects and notifications
 //!   lost_server   finds out what became of the old server
 //!   evidence      queries the next primary
 //!   answer        replies in the lost server's place
@@ -19,6 +20,7 @@ mod evidence;
 mod listeners;
 mod lost_server;
 mod request;
+mod stored_code;
 
 use std::io;
 use std::sync::Mutex;
@@ -170,7 +172,11 @@ impl InterruptedSession<'_> {
             CommitProgress::Untracked => CommitOutcome::Unknown,
             CommitProgress::NotSent => CommitOutcome::Aborted,
             CommitProgress::Sent(sent) => {
-                self.resolve_commit(sent.xid, sent.may_notify || is_dirty, deadline).await
+                let may_write_at_commit = sent.xid.is_none()
+                    && (sent.may_notify
+                        || is_dirty
+                        || !self.prove_no_notification(sent.began, deadline).await);
+                self.resolve_commit(sent.xid, may_write_at_commit, deadline).await
             }
         };
         let has_written = matches!(commit, CommitProgress::Sent(sent) if sent.xid.is_some());

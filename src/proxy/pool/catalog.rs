@@ -39,7 +39,7 @@ pub(crate) use unseen_code::UnseenCode;
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Extensions with C code whose session state is limited to settings and caches. Sorted.
-pub(super) const STATELESS_EXTENSIONS: &[&str] = &[
+pub(crate) const STATELESS_EXTENSIONS: &[&str] = &[
     "address_standardizer",
     "amcheck",
     "autoinc",

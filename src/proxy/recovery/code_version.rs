@@ -45,7 +45,8 @@ pub(crate) struct CodeVersion {
 }
 
 impl CodeVersion {
-    /// A `FROM` item with a hash of the existing objects.
+    /// A `FROM` item with a hash of the existing objects. It has the triggers that can notify in a
+    /// transaction without an ID.
     pub(crate) const SOURCE: &str = "(
 SELECT concat(count(*), '/', sum(hashtextextended(concat(id, '/', version), 0))) FROM (
   SELECT oid, xmin FROM pg_proc WHERE oid >= 16384
@@ -54,6 +55,7 @@ SELECT concat(count(*), '/', sum(hashtextextended(concat(id, '/', version), 0)))
   UNION ALL SELECT oid, xmin FROM pg_cast WHERE oid::int8 >= 16384
   UNION ALL SELECT oid, xmin FROM pg_constraint WHERE contypid > 0
   UNION ALL SELECT oid, xmin FROM pg_policy
+  UNION ALL SELECT oid, xmin FROM pg_trigger WHERE tgtype & 67 <> 1
   UNION ALL SELECT inhrelid, i.xmin FROM pg_inherits i JOIN pg_foreign_table ON ftrelid = inhrelid
   UNION ALL SELECT oid, xmin FROM pg_class WHERE oid >= 16384 AND (relkind IN ('v', 'f')
     OR oid IN (SELECT polrelid FROM pg_policy))

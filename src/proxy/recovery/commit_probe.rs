@@ -13,6 +13,7 @@ use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, field, frontend, target, transaction_status};
 use quorate_pgwire::sql::{NAME_MAX, split_cstring};
 use quorate_types::lock::MutexExt;
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::StatementTexts;
@@ -60,6 +61,7 @@ pub(crate) enum CommitProgress {
 pub(crate) struct SentCommit {
     pub(super) xid: Option<u64>,
     pub(super) may_notify: bool,
+    pub(super) began: Option<Instant>,
     /// The replies that the client lacks if the commit succeeds.
     pub(super) replies: Vec<u8>,
 }
@@ -104,6 +106,8 @@ pub(crate) struct CommitProbe {
     /// Whether the client has the start of the first held message.
     splits_message: bool,
     may_notify: bool,
+    /// A time before the start of the current transaction.
+    began: Option<Instant>,
     is_refused: Arc<AtomicBool>,
     /// Set by the caller while the commit guard holds earlier replies, and unless the server's
     /// timeline is the session's epoch. Outdated routes can lead to a server that was promoted again.
@@ -142,7 +146,9 @@ impl CommitProbe {
             (Phase::Passive | Phase::Watching, Some(status)) => {
                 self.batch =
                     Batch { in_block: status != transaction_status::IDLE, ..Batch::default() };
-                self.may_notify &= self.batch.in_block;
+                if !self.batch.in_block {
+                    (self.may_notify, self.began) = (false, Some(Instant::now()));
+                }
                 if status != transaction_status::FAILED
                     && !self.is_suspended
                     && !self.is_refused.load(Ordering::Relaxed)
@@ -199,13 +205,13 @@ impl CommitProbe {
         is_whole: bool,
         statements: &impl StatementTexts,
     ) {
+        // `(query).ts_stat` runs a query, and the tracker sees no call in it.
+        let notifies = |text: &[u8]| contains(text, "notify") || contains(text, "ts_stat");
         self.may_notify |= match tag {
-            frontend::QUERY | frontend::PARSE => !is_whole || contains(body, "notify"),
+            frontend::QUERY | frontend::PARSE => !is_whole || notifies(body),
             frontend::BIND => {
                 let name = split_cstring(split_cstring(body).1).0;
-                statements
-                    .text(name)
-                    .map_or(self.batch.parsed.is_none(), |text| contains(text, "notify"))
+                statements.text(name).map_or(self.batch.parsed.is_none(), notifies)
             }
             _ => false,
         };
@@ -269,6 +275,7 @@ impl CommitProbe {
                 self.batch.commit = xid.map(|xid| SentCommit {
                     xid,
                     may_notify: self.may_notify,
+                    began: self.began,
                     replies: Vec::new(),
                 });
             }

@@ -12,7 +12,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::decision::{CommitFacts, CommitOutcome, XidBound, decide_commit};
-use super::{CodeVersion, InterruptedSession, VersionKind};
+use super::{CodeVersion, InterruptedSession, VersionKind, stored_code};
 use crate::pool::{PRIMARY_ONLY_QUERY, load_for_stamp};
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::RETRY_BACKOFF;
@@ -31,35 +31,9 @@ const EARLIER_PROMOTIONS: &str = "shobj_description(1664, 'pg_tablespace')";
 const HAS_FOREIGN_DATA: &str =
     "EXISTS (SELECT FROM pg_foreign_data_wrapper WHERE fdwname NOT IN ('file_fdw', 'dblink_fdw'))";
 
-/// Whether stored code can notify in a transaction that has written no row, which excludes
-/// `AFTER ... FOR EACH ROW` triggers. 3036 is `pg_notify`.
-const HAS_NOTIFYING_CODE: &str = "EXISTS (SELECT FROM ( \
-    SELECT p::text FROM pg_proc p WHERE oid >= 16384 AND (prorettype <> 'trigger'::regtype \
-      OR oid IN (SELECT tgfoid FROM pg_trigger WHERE tgtype & 67 <> 1)) \
-    UNION ALL SELECT r::text FROM pg_rewrite r WHERE oid >= 16384 \
-    UNION ALL SELECT p::text FROM pg_policy p \
-    UNION ALL SELECT adbin::text FROM pg_attrdef \
-    UNION ALL SELECT conbin::text FROM pg_constraint \
-    UNION ALL SELECT tgqual::text FROM pg_trigger) code(body) \
-    WHERE body ~* '[[:<:]]((pg_)?notify(stmt)?|funcid 3036)[[:>:]]')";
-
-/// Whether a query can reach a volatile function without naming it: through an operator, a cast,
-/// an aggregate or a domain. Many extensions leave such C functions volatile by default. Built-in
-/// functions have no row in `pg_depend`.
-const HAS_IMPLICIT_CODE: &str = "EXISTS (SELECT FROM pg_proc p \
-    JOIN pg_depend ON refclassid = 'pg_proc'::regclass AND refobjid = p.oid \
-    WHERE p.oid >= 16384 AND provolatile = 'v' AND prolang NOT IN (12, 13) \
-    AND (classid IN ('pg_operator'::regclass, 'pg_cast'::regclass, 'pg_amproc'::regclass) \
-      OR classid = 'pg_proc'::regclass AND objid IN (SELECT aggfnoid::oid FROM pg_aggregate) \
-      OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contypid <> 0)) \
-    UNION ALL SELECT FROM pg_constraint, regexp_matches(conbin::text, ':funcid ([0-9]+)', 'g') m, pg_proc p \
-    WHERE contypid <> 0 AND p.oid = m[1]::oid AND p.oid < 16384 AND provolatile = 'v')";
-
-/// Whether any of the names `$1` leads to stored code. Even an immutable function can call one that
-/// writes.
-const NAMES_CODE: &str = "EXISTS (SELECT FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
-    AND (relhasrules OR relrowsecurity) \
-    UNION ALL SELECT FROM pg_proc WHERE proname = ANY ($1) AND oid >= 16384 AND prolang NOT IN (12, 13))";
+/// Whether any of the names `$1` is a view, or has rules or row security.
+const NAMES_VIEW: &str = "EXISTS (SELECT FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
+    AND (relhasrules OR relrowsecurity))";
 
 type StartedCheck = (Instant, Arc<OnceCell<bool>>);
 
@@ -146,17 +120,26 @@ impl InterruptedSession<'_> {
                  THEN pg_xact_status('{xid}') ELSE 'aborted' END"
             )
         });
-        let notifies = if xid.is_none() { HAS_NOTIFYING_CODE } else { "false" };
-        match self.query_next_primary("", [&status, HAS_FOREIGN_DATA, notifies], deadline).await {
-            Some((bound, [status, foreign, notifies])) => decide_commit(CommitFacts {
+        match self.query_next_primary("", [&status, HAS_FOREIGN_DATA], deadline).await {
+            Some((bound, [status, foreign])) => decide_commit(CommitFacts {
                 xid,
-                may_write_at_commit: may_write_at_commit || notifies != "f",
+                may_write_at_commit,
                 bound: bound.map(|bound| bound.xid),
                 status: &status,
                 has_foreign_data: foreign != "f",
             }),
             None => CommitOutcome::Unknown,
         }
+    }
+
+    /// Checks that no stored code has notified in a transaction that has written nothing.
+    pub(super) async fn prove_no_notification(
+        &self,
+        began: Option<Instant>,
+        deadline: Instant,
+    ) -> bool {
+        let Some(began) = began else { return false };
+        self.disprove(&stored_code::may_notify(), VersionKind::Definitions, began, deadline).await
     }
 
     /// Checks that a read with these identifiers had no side effect on the lost server.
@@ -171,29 +154,38 @@ impl InterruptedSession<'_> {
         if !names.iter().all(|name| name.is_ascii()) {
             return false;
         }
-        let names: Vec<_> =
-            names.iter().map(|name| quote::literal(&String::from_utf8_lossy(name))).collect();
-        let names = format!("ARRAY[{}]::name[]", names.join(", "));
+        let names = stored_code::name_array(&Vec::from_iter(names));
+        // A standby writes nothing. Only code that reaches outside the database matters there.
+        let names_view = if self.server.epoch.is_some() { NAMES_VIEW } else { "false" };
+        let is_unfit =
+            format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {names_view}").replace("$1", &names);
+        let has_effect = format!("{is_unfit} OR {}", stored_code::read_has_effect(&names));
+        self.disprove(&has_effect, kind, sent_at, deadline).await
+    }
+
+    /// Checks that a `condition` on the stored code is false, and has been so `since` that time.
+    async fn disprove(
+        &self,
+        condition: &str,
+        kind: VersionKind,
+        since: Instant,
+        deadline: Instant,
+    ) -> bool {
         let database = self.startup.database();
         let scans = self.port.scans.of(&self.port.cluster.name, &database);
-        let Some(version) = scans.code_version.before(kind, sent_at) else { return false };
-        let mut has_effect = format!(
-            "EXISTS ({PRIMARY_ONLY_QUERY}) OR {HAS_IMPLICIT_CODE} OR (SELECT {} FROM {}) IS DISTINCT FROM {}",
+        let Some(version) = scans.code_version.before(kind, since) else { return false };
+        let sql = format!(
+            "{condition} OR (SELECT {} FROM {}) IS DISTINCT FROM {}",
             kind.expression(),
             CodeVersion::SOURCE,
             quote::literal(&version)
         );
-        // A standby writes nothing. Only code that reaches outside the database matters there.
-        if self.server.epoch.is_some() {
-            has_effect += &format!(" OR {NAMES_CODE}");
-        }
         let setup = if kind == VersionKind::History { load_for_stamp() } else { String::new() };
         let check = async {
-            let has_effect = has_effect.replace("$1", &names);
-            let found = self.query_next_primary(&setup, [&has_effect], deadline).await;
-            found.is_some_and(|(_, [has_effect])| has_effect == "f")
+            let found = self.query_next_primary(&setup, [&sql], deadline).await;
+            found.is_some_and(|(_, [holds])| holds == "f")
         };
-        let key = (self.server.epoch, &self.startup.user, &database, &version, &names);
+        let key = (self.server.epoch, &self.startup.user, &database, &sql);
         self.port.cluster.checks.run(format!("{key:?}"), check).await
     }
 }
