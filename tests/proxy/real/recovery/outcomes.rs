@@ -158,12 +158,32 @@ async fn only_proven_outcomes_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_whose_id_the_new_primary_has_not_reached_fails() {
+async fn a_commit_with_an_unreached_id_or_none_fails() {
     let failover = Failover::start(true, SCHEMA).await;
+    let extension = "CREATE EXTENSION isn";
+    failover.admin.batch_execute(extension).await.expect(extension);
+    flush_wal(&failover.admin).await;
+    until_replayed(&failover.old, &failover.new).await;
     failover.promote().await;
     let skip_ids = "BEGIN; SELECT pg_current_xact_id(); ROLLBACK;".repeat(100);
     failover.admin.batch_execute(&skip_ids).await.expect("use up IDs");
     let mut clients = failover.start_commits("-1", &[(BEGIN, "Q COMMIT", "[40001]<I>")]).await;
+    // These have no ID at all. The server gets their Bind only after it has answered the probe.
+    let read_only = ("Q BEGIN; TABLE t", "E|S", "[40001]<I>");
+    let mut readers = Vec::new();
+    for port in failover.ports {
+        let mut reader = RawClient::after(port, "P c:END|S").await;
+        assert_eq!(reader.run(read_only.0).await, "CTC<T>");
+        reader.start("B c").await;
+        readers.push((reader, read_only));
+    }
+    until_backends(&failover.admin, readers.len(), "state = 'active' AND query = 'END'").await;
+    failover.link.cut();
+    for (reader, (_, request, _)) in &mut readers {
+        reader.start(request).await;
+    }
+    failover.link.until_swallowed(readers.len()).await;
+    clients.extend(readers);
     failover.activate();
     assert_outcomes(&mut clients).await;
 }

@@ -93,16 +93,21 @@ async fn a_statement_in_one_string_with_begin_is_checked() {
         ("Q", "Q BEGIN; TABLE claims", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT (0::oid).lo_create", "[40001]<E>"),
         ("Q", "Q BEGIN; TABLE t; DELETE FROM t", "[40001]<E>"),
+        ("Q", "Q BEGIN; SELECT k AS isbn FROM t", "CTC<T>"),
         ("Q", "Q BEGIN; SELECT every(k) FROM t", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT replace(1::positive::text, '1', '2')", "CTDC<T>"),
     ];
     let schema = format!(
         "{SCHEMA}; {DISGUISED}; CREATE AGGREGATE every(int) (sfunc = disguised, stype = int); \
          CREATE FUNCTION is_positive(int) RETURNS bool IMMUTABLE LANGUAGE sql AS 'SELECT sign($1) > 0'; \
-         CREATE DOMAIN positive int CHECK (is_positive(VALUE))"
+         CREATE DOMAIN positive int CHECK (is_positive(VALUE)); \
+         CREATE FUNCTION is_allowed(int) RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN true; END'; \
+         ALTER TABLE t ADD CHECK (is_allowed(k))"
     );
     let failover = Failover::start(false, &schema).await;
-    failover.admin.batch_execute("CREATE EXTENSION citext").await.expect("create the extension");
+    // The proxy knows only the first.
+    let extensions = "CREATE EXTENSION citext; CREATE EXTENSION isn";
+    failover.admin.batch_execute(extensions).await.expect(extensions);
     lose_host(failover, &cases).await;
 }
 
