@@ -24,15 +24,18 @@ const READ_ROOTS: &str = "SELECT 'relid', oid, '' FROM pg_class WHERE relname = 
 
 /// All that can run in a transaction that writes no row, which excludes `AFTER ... FOR EACH ROW`
 /// triggers. Any function counts, because a call can have a common name or the form `(x).name`.
+/// The C functions of extensions count only if stored code calls them.
 const TRANSACTION_ROOTS: &str = "SELECT 'tree', 0, tree FROM expressions \
     UNION SELECT 'tree', 0, concat(ev_qual, ev_action) FROM pg_rewrite WHERE ev_type <> '1' AND oid >= 16384 \
     UNION SELECT 'tree', 0, polwithcheck::text FROM pg_policy \
+    UNION SELECT 'tree', 0, conbin::text FROM pg_constraint WHERE conrelid > 0 \
     UNION SELECT 'tree', 0, adbin::text FROM pg_attrdef \
     UNION SELECT 'tree', 0, typdefaultbin::text FROM pg_type WHERE typdefaultbin IS NOT NULL \
     UNION SELECT 'tree', 0, tgqual::text FROM pg_trigger WHERE tgqual IS NOT NULL \
     UNION SELECT 'funcid', tgfoid, '' FROM pg_trigger WHERE tgtype & 67 <> 1 \
     UNION SELECT 'funcid', oid, '' FROM pg_proc WHERE oid >= 16384 AND prokind <> 'p' \
-      AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype)";
+      AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype) \
+      AND NOT (prolang IN (12, 13) AND (tableoid, oid) IN (SELECT class, id FROM members))";
 
 /// Returns an SQL array of ASCII names.
 pub(super) fn name_array(names: &[impl AsRef<[u8]>]) -> String {

@@ -1,42 +1,48 @@
 -- Follows the given roots, and the code that needs no name, to everything that they can run.
 -- A row is a relation or a function by `id`, an expression tree or a name by `source`, or a finding.
-WITH RECURSIVE known(id, is_trusted) AS MATERIALIZED (
-  SELECT objid, extname <> ALL ({running_sql}) FROM pg_depend JOIN pg_extension e ON e.oid = refobjid
-  WHERE classid = 1255 AND deptype = 'e' AND extname = ANY ({extensions})
-), expressions(relation, tree) AS NOT MATERIALIZED (
-  SELECT ev_class, ev_action::text FROM pg_rewrite WHERE ev_type = '1' AND oid >= 16384
-  UNION ALL SELECT polrelid, polqual::text FROM pg_policy
-  -- The planner evaluates the constant parts of these. The constraints of domains have relation 0.
-  UNION ALL SELECT conrelid, conbin::text FROM pg_constraint WHERE conbin IS NOT NULL
-  UNION ALL SELECT indrelid, concat(indexprs, indpred) FROM pg_index WHERE indexprs IS NOT NULL OR indpred IS NOT NULL
-  UNION ALL SELECT partrelid, partexprs::text FROM pg_partitioned_table
-  UNION ALL SELECT stxrelid, to_jsonb(s) ->> 'stxexprs' FROM pg_statistic_ext s
-), reached(kind, id, source) AS (
-  SELECT 'tree' COLLATE "C", 0::oid, tree COLLATE "C" FROM expressions WHERE relation = 0
-  -- Extensions leave many of the functions behind their own objects volatile by default.
-  UNION SELECT 'funcid', refobjid, '' FROM pg_depend d WHERE refclassid = 1255 AND refobjid >= 16384
+-- It `is_own` if it was reached from an extension's own operator, cast, type or access method.
+WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
+  SELECT classid, objid, extname FROM pg_depend JOIN pg_extension e ON e.oid = refobjid
+  WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
+), implicit(class, id, is_own) AS MATERIALIZED (
+  SELECT classid, refobjid, (refclassid, refobjid) IN (SELECT class, id FROM members)
+    AND (classid::regclass::text = 'pg_amproc' OR (classid, objid) IN (SELECT class, id FROM members))
+  FROM pg_depend WHERE refclassid = 'pg_proc'::regclass AND refobjid >= 16384
     AND (classid::regclass::text IN ('pg_am', 'pg_amproc', 'pg_cast', 'pg_conversion', 'pg_operator', 'pg_ts_parser', 'pg_ts_template')
-      OR classid = 1247 AND (SELECT typtype <> 'd' FROM pg_type WHERE oid = objid))
-    AND (refobjid NOT IN (SELECT id FROM known) OR classid IN (2605, 2617)
-      AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (d.classid, d.objid, 'e')))
+      OR classid = 'pg_type'::regclass AND (SELECT typtype <> 'd' FROM pg_type WHERE oid = objid)
+      OR classid = 'pg_proc'::regclass AND objid IN (SELECT aggfnoid::oid FROM pg_aggregate))
+), known(id, runs_sql) AS MATERIALIZED (
+  SELECT id, extension = ANY ({running_sql}) FROM members
+  WHERE class = 'pg_proc'::regclass AND extension = ANY ({extensions})
+), trusted(id) AS MATERIALIZED (
+  -- C code can do anything through hooks too. Extensions leave many of these volatile by default.
+  SELECT id FROM implicit WHERE is_own
+    AND (SELECT prolang IN (12, 13) OR provolatile <> 'v' AND oid IN (SELECT id FROM known) FROM pg_proc WHERE oid = id)
+), expressions(relation, tree) AS NOT MATERIALIZED (
+  SELECT ev_class, ev_action::text FROM pg_rewrite
+    WHERE ev_type = '1' AND oid >= 16384 AND (SELECT relkind = 'v' FROM pg_class WHERE oid = ev_class)
+  UNION ALL SELECT polrelid, polqual::text FROM pg_policy
+), reached(kind, id, source, is_own) AS (
+  SELECT 'tree' COLLATE "C", 0::oid, conbin::text COLLATE "C",
+    ('pg_type'::regclass::oid, contypid) IN (SELECT class, id FROM members) FROM pg_constraint WHERE contypid > 0
+  -- An aggregate has to be named.
+  UNION SELECT 'funcid', id, '', is_own FROM implicit WHERE class <> 'pg_proc'::regclass
   -- Built-in functions have no row in pg_depend.
-  UNION SELECT 'funcid', oprcode, '' FROM pg_operator WHERE oid >= 16384 AND oprcode::oid < 16384
-  UNION SELECT 'funcid', castfunc, '' FROM pg_cast WHERE oid::int8 >= 16384 AND castfunc < 16384
-  UNION {roots}
-  UNION SELECT part.* FROM reached r, LATERAL (
+  UNION SELECT 'funcid', oprcode, '', false FROM pg_operator WHERE oid >= 16384 AND oprcode::oid < 16384
+  UNION SELECT 'funcid', castfunc, '', false FROM pg_cast WHERE oid::int8 >= 16384 AND castfunc < 16384
+  UNION SELECT *, false FROM ({roots}) root
+  UNION SELECT part.*, r.is_own FROM reached r, LATERAL (
     SELECT m[1], m[2]::oid, '' FROM regexp_matches(r.source, ':(relid|funcid|aggfnoid|winfnoid) ([0-9]+)', 'g') m
       WHERE r.kind = 'tree'
     UNION ALL SELECT 'notifies', 0, '' WHERE r.kind = 'tree' AND r.source ~ '[{]NOTIFY' OR r.kind = 'name' AND r.source = 'notify'
-    -- PostgreSQL does not reject a writing WITH query in a function that it inlines.
     UNION ALL SELECT 'volatile', 0, '' WHERE r.kind = 'tree' AND r.source ~ ':hasModifyingCTE true'
-      OR r.kind = 'name' AND r.source IN ('delete', 'insert', 'merge', 'update')
     UNION ALL SELECT 'relid', oid, '' FROM pg_class WHERE r.kind = 'name' AND relname = r.source::name
     UNION ALL SELECT 'funcid', oid, '' FROM pg_proc WHERE r.kind = 'name' AND proname = r.source::name
       AND prorettype <> 'trigger'::regtype AND 'internal'::regtype <> ALL (proargtypes)
     UNION ALL SELECT 'tree', 0, tree FROM expressions WHERE r.kind = 'relid' AND relation = r.id
-    UNION ALL SELECT 'relid', inhrelid, '' FROM pg_inherits WHERE r.kind = 'relid' AND inhparent = r.id
-    UNION ALL SELECT 'relid', inhparent, '' FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid
-      WHERE r.kind = 'relid' AND inhrelid = r.id AND relispartition
+    -- The planner may scan all of pg_inherits, which must not happen for each partition.
+    UNION ALL SELECT 'relid', inhrelid, '' FROM pg_inherits
+      WHERE r.kind = 'relid' AND (SELECT relhassubclass FROM pg_class WHERE oid = r.id) AND inhparent = r.id
     UNION ALL SELECT 'volatile', 0, '' FROM pg_foreign_table WHERE r.kind = 'relid' AND ftrelid = r.id
     UNION ALL SELECT part.* FROM pg_proc p JOIN pg_language l ON l.oid = prolang, LATERAL (
       SELECT 'volatile', 0::oid, '' WHERE provolatile = 'v' AND NOT (p.oid < 16384
@@ -48,17 +54,25 @@ WITH RECURSIVE known(id, is_trusted) AS MATERIALIZED (
         SELECT 'tree', 0::oid, concat(proargdefaults, CASE WHEN prosrc = '' THEN to_jsonb(p) ->> 'prosqlbody' END)
         UNION ALL SELECT 'funcid', prosupport, ''
         UNION ALL SELECT 'funcid', unnest(ARRAY[aggtransfn, aggfinalfn, aggcombinefn, aggserialfn, aggdeserialfn,
-          aggmtransfn, aggminvtransfn, aggmfinalfn]), '' FROM pg_aggregate WHERE aggfnoid = p.oid
+          aggmtransfn, aggminvtransfn, aggmfinalfn]), '' FROM pg_aggregate WHERE p.prokind = 'a' AND aggfnoid = p.oid
         UNION ALL SELECT 'funcid', b.oid, '' FROM pg_proc b
           WHERE lanname = 'internal' AND p.prokind <> 'a' AND b.oid < 16384 AND b.prosrc = p.prosrc
         -- Every word counts as a name, also in a string or a comment.
-        UNION ALL SELECT 'name', 0, unnest(ARRAY[m[1], lower(m[1])])
-          FROM regexp_matches(prosrc, '[A-Za-z_][A-Za-z0-9_$]*', 'g') m WHERE lanname IN ('sql', 'plpgsql')
-        UNION ALL SELECT 'unreadable', 0, '' WHERE lanname NOT IN ('internal', 'sql', 'plpgsql')
-          OR prosrc ~* '\mexecute\M|\mdo\M(?!\s+(nothing|update)\M)|[^[:ascii:]]'
-          OR regexp_replace(prosrc, '(?<![&"])"[A-Za-z_]\w*"', '', 'g') ~ '"'
-      ) definition WHERE p.oid >= 16384 AND p.oid NOT IN (SELECT id FROM known WHERE is_trusted)
-    ) part WHERE r.kind IN ('funcid', 'aggfnoid', 'winfnoid') AND p.oid = r.id
+        UNION ALL SELECT 'name', 0, unnest(ARRAY[m[1], lower(m[1] COLLATE "C")])
+          FROM regexp_matches(prosrc, '(?:[A-Za-z_]|[^[:ascii:]])(?:[A-Za-z0-9_$]|[^[:ascii:]])*', 'g') m
+          WHERE lanname IN ('sql', 'plpgsql')
+        -- PostgreSQL rejects writes and DO in a function that is not volatile, unless it inlines it.
+        UNION ALL SELECT 'volatile', 0, '' WHERE lanname = 'sql' AND prosrc ~* '\m(delete|insert|merge|update)\M'
+        UNION ALL SELECT 'unreadable', 0, '' WHERE lanname NOT IN ('internal', 'sql', 'plpgsql') AND NOT (r.is_own AND lanname = 'c')
+          OR prosrc ~* '\mexecute\M' OR provolatile = 'v' AND prosrc ~* '\mdo\M(?!\s+(nothing|update)\M)'
+          -- In other encodings, the locale may change the case of a name.
+          OR getdatabaseencoding() <> 'UTF8' AND prosrc ~ '[^[:ascii:]]'
+          -- Other quotes than around one word matter only if they can be those of a name.
+          OR regexp_replace(prosrc, '(?<![&"])"[A-Za-z_]\w*"', '', 'g') ~ '"' AND (prosrc ~ '&"' OR EXISTS (
+            SELECT FROM (SELECT proname FROM pg_proc UNION ALL SELECT relname FROM pg_class WHERE relkind NOT IN ('i', 'I'))
+              object(name) WHERE name !~ '^[A-Za-z_][A-Za-z0-9_$]*$'))
+      ) definition WHERE p.oid >= 16384 AND p.oid NOT IN (SELECT id FROM known WHERE NOT runs_sql)
+    ) part WHERE r.kind IN ('funcid', 'aggfnoid', 'winfnoid') AND r.id NOT IN (SELECT id FROM trusted) AND p.oid = r.id
   ) part(kind, id, source)
 )
 SELECT FROM reached WHERE kind IN ('unreadable', '{finding}')
