@@ -33,6 +33,7 @@ const CACHED_NAMES_MAX: usize = 10_000;
 /// foreign tables, system views, user-defined functions that are not immutable, and views and
 /// policies that use any of these or a built-in function that depends on the server. Runs with
 /// `search_path = pg_catalog`. A built-in function of one argument can be called as `(x).name`.
+/// The test of `relhassubclass` avoids a scan of `pg_inherits` for each partition.
 pub(crate) const PRIMARY_ONLY_QUERY: &str = r#"
 WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
 used(name, kind, id) AS (
@@ -40,6 +41,7 @@ used(name, kind, id) AS (
     WHERE relnamespace NOT IN (SELECT oid FROM pg_namespace WHERE nspname = 'information_schema')
   UNION SELECT name, part.kind, part.id FROM used, LATERAL (
     SELECT 'relid', inhrelid FROM pg_inherits WHERE inhparent = used.id
+      AND (SELECT relhassubclass FROM pg_class WHERE oid = used.id)
     UNION ALL SELECT m[1], m[2]::oid FROM (
         SELECT ev_action::text FROM pg_rewrite JOIN pg_class c ON c.oid = ev_class
           WHERE ev_class = used.id AND ev_type = '1' AND relkind = 'v'
