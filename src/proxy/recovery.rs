@@ -26,6 +26,7 @@ use std::io;
 use std::sync::Mutex;
 
 use quorate_types::lock::MutexExt;
+use tokio::time::Instant;
 
 use crate::frontend::startup::StartupMessage;
 use crate::routing::read_consistency::ReadWatermark;
@@ -172,7 +173,16 @@ impl InterruptedSession<'_> {
             CommitProgress::Untracked => CommitOutcome::Unknown,
             CommitProgress::NotSent => CommitOutcome::Aborted,
             CommitProgress::Sent(sent) => {
+                // A proven read has not notified, whatever other code the database has.
+                let is_read = |effect: &RequestEffect| effect.commits_read && !effect.may_commit;
+                let is_proven_read = match effect {
+                    Some(effect) if sent.xid.is_none() && is_read(effect) => {
+                        self.is_plain(log, effect, VersionKind::Definitions, deadline).await
+                    }
+                    _ => false,
+                };
                 let may_write_at_commit = sent.xid.is_none()
+                    && !is_proven_read
                     && (sent.may_notify
                         || is_dirty
                         || !self.prove_no_notification(sent.began, deadline).await);
@@ -187,13 +197,24 @@ impl InterruptedSession<'_> {
             true => VersionKind::History,
             false => VersionKind::Definitions,
         };
-        let is_plain = match log.sent_at {
+        let is_plain = self.is_plain(log, effect, kind, deadline).await;
+        Evidence { outcome, is_harmless: is_plain || !effect.commits_read, calls_code: !is_plain }
+    }
+
+    /// Checks that a request has run no code with side effects.
+    async fn is_plain(
+        &self,
+        log: &RequestLog,
+        effect: &RequestEffect,
+        kind: VersionKind,
+        deadline: Instant,
+    ) -> bool {
+        match log.sent_at {
             _ if effect.calls_code => false,
             _ if effect.names.is_empty() => true,
             Some(sent_at) => self.prove_read(&effect.names, kind, sent_at, deadline).await,
             None => false,
-        };
-        Evidence { outcome, is_harmless: is_plain || !effect.commits_read, calls_code: !is_plain }
+        }
     }
 }
 
