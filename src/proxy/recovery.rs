@@ -173,19 +173,11 @@ impl InterruptedSession<'_> {
             CommitProgress::Untracked => CommitOutcome::Unknown,
             CommitProgress::NotSent => CommitOutcome::Aborted,
             CommitProgress::Sent(sent) => {
-                // A proven read has not notified, whatever other code the database has.
-                let is_read = |effect: &RequestEffect| effect.commits_read && !effect.may_commit;
-                let is_proven_read = match effect {
-                    Some(effect) if sent.xid.is_none() && is_read(effect) => {
-                        self.is_plain(log, effect, VersionKind::Definitions, deadline).await
-                    }
-                    _ => false,
-                };
                 let may_write_at_commit = sent.xid.is_none()
-                    && !is_proven_read
                     && (sent.may_notify
                         || is_dirty
-                        || !self.prove_no_notification(sent.began, deadline).await);
+                        || !(self.is_plain_read(log, effect, deadline).await
+                            || self.prove_no_notification(sent.began, deadline).await));
                 self.resolve_commit(sent.xid, may_write_at_commit, deadline).await
             }
         };
@@ -199,6 +191,18 @@ impl InterruptedSession<'_> {
         };
         let is_plain = self.is_plain(log, effect, kind, deadline).await;
         Evidence { outcome, is_harmless: is_plain || !effect.commits_read, calls_code: !is_plain }
+    }
+
+    /// Checks for a proven read outside a transaction, which cannot have notified.
+    async fn is_plain_read(
+        &self,
+        log: &RequestLog,
+        effect: Option<&RequestEffect>,
+        deadline: Instant,
+    ) -> bool {
+        let read = effect.filter(|effect| effect.commits_read && !effect.may_commit);
+        let Some(read) = read else { return false };
+        self.is_plain(log, read, VersionKind::Definitions, deadline).await
     }
 
     /// Checks that a request has run no code with side effects.
