@@ -466,11 +466,12 @@ pub const CASES: &[MutantCase] = &[
         Mutant::ReplacingNotMarked,
         ExpectedChecker::Kept,
         RunKind::Fast,
-        "A member's host loses power during a rewind or re-clone. The data directory looks \
-         usable, so the member is sealed and counted. It lacks commits that it once acknowledged \
-         when another member of the quorum fails.",
+        "One standby acknowledges commits, and is wiped before the leader learns its flush LSN, \
+         which would expose the loss. It is re-cloned from a lagging standby, and loses power \
+         between installing the clone and recording it. The primary fails, and the clone \
+         completes the read quorum without those commits.",
     )
-    .with(Precondition::Losses),
+    .with(Precondition::Directed),
     case(
         Mutant::CopyCountsAtOnce,
         ExpectedChecker::Kept,

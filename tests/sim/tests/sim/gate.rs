@@ -85,6 +85,7 @@ mod mutant {
         record_not_synced: 1,
         regressed_counts: 1,
         reopens_after_crash: 29,
+        replacing_not_marked: 1,
         restarted_counts: 1,
         reverted_not_resent: 4,
         reverted_votes: 5,
