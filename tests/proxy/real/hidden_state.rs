@@ -284,7 +284,7 @@ async fn assert_a_seed_from_table_data_pins(primary: Postgres) -> Postgres {
         ("SELECT setseed(0.5)", true),
         ("SET LOCAL seed = 0.5", true),
         ("SELECT set_config('seed', '0.5', true)", true),
-        ("RESET seed; SELECT random()", false),
+        ("SELECT random()", false),
     ] {
         pooled.administer(&format!("UPDATE script SET line = $${line}$$")).await;
         let (reference, client) = (direct(&pooled).await, pooled.client("SELECT replay()").await);
