@@ -60,7 +60,8 @@ async fn state_from_code_that_no_scan_has_seen_is_not_lost() {
     let harmless = "CREATE OR REPLACE FUNCTION enter() RETURNS text LANGUAGE sql AS 'SELECT NULL'";
     let replace = ENTER.replace("CREATE", "CREATE OR REPLACE");
     let view = "CREATE VIEW v AS SELECT set_config('app.k', '1', false); GRANT ALL ON v TO app";
-    let pooled = PoolFixture::start("", |_| {}).await;
+    // PostgreSQL 13 and 14 keep only the dead index entries that follow a live one.
+    let pooled = PoolFixture::start("CREATE TABLE oldest ()", |_| {}).await;
     let _keeps_scans = pooled.client("SELECT").await;
     for (epoch, (create, change, remove)) in (1..).zip([
         (ENTER, "SELECT enter()", "DROP FUNCTION enter"),

@@ -2,7 +2,8 @@
 //!
 //! Each version of an object adds entries to the indexes of `pg_depend`, where they stay until
 //! `VACUUM`. A census counts them with bitmap scans, which include the entries of dead rows. More new
-//! entries than new rows mean that a version has come and gone.
+//! entries than new rows mean that a version has come and gone. Before PostgreSQL 15, creating an
+//! object removes the dead entries that precede its schema's first live one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
