@@ -14,7 +14,8 @@ set -euo pipefail
 cd "$root"
 
 # All tests that start a server.
-tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_disconnects|pool_logins|login_triggers)::/)'
+tests='(test(/^(cluster|driver|guard::postgres|postgres|python)::/)'
+tests+=' or (package(quorate-proxy) and binary(real) and not test(/^(drivers|pgbouncer)::/)))'
 # Upgrade tests choose their own versions.
 upgrade_tests='test(/(^|::)major_upgrade::/)'
 tests+=" and not $upgrade_tests"

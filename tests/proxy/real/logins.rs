@@ -234,6 +234,7 @@ struct Fixture {
     admin: Client,
     certificate: TestCertificate,
     direct: SocketAddr,
+    major: String,
 }
 
 /// A proxy and all its ports.
@@ -251,9 +252,17 @@ impl Fixture {
             admin.batch_execute(statement).await.expect(statement);
         }
         let direct = ([127, 0, 0, 1], postgres.port).into();
-        let fixture = Self { postgres, admin, certificate, direct };
+        let major = query_value(&admin, "SELECT left(current_setting('server_version'), 2)").await;
+        let fixture = Self { postgres, admin, certificate, direct, major };
         fixture.set_rules("host all all all scram-sha-256").await;
         fixture
+    }
+
+    /// Logs in. The proxy words its refusals like PostgreSQL 14, so with 13 only the code is kept.
+    async fn outcome(&self, login: &Login<'_>, to: SocketAddr) -> Result<(), Error> {
+        let comparable =
+            |(code, message)| (code, if self.major == "13" { String::new() } else { message });
+        login.result(to).await.map_err(comparable)
     }
 
     async fn write_rules(&self, rules: &str) {
@@ -397,7 +406,7 @@ async fn hba_rules_match_as_in_postgresql() {
     for host in 2..=12 {
         for (number, login) in logins.iter().enumerate() {
             let login = Login { host, ..*login };
-            let expected = login.result(fixture.direct).await;
+            let expected = fixture.outcome(&login, fixture.direct).await;
             // Refusals are cheap, so every port is checked. Successful logins rotate through the
             // ports, and only `rw_port` serves replication.
             let replicates = login.parameters.iter().any(|(name, _)| *name == "replication");
@@ -407,7 +416,8 @@ async fn hba_rules_match_as_in_postgresql() {
                 Err(_) => &node.all[..],
             };
             for port in ports {
-                assert_eq!(login.result(*port).await, expected, "login {number} from .{host}");
+                let found = fixture.outcome(&login, *port).await;
+                assert_eq!(found, expected, "login {number} from .{host}");
             }
             *(if expected.is_ok() { &mut admitted } else { &mut refused }) += 1;
         }
@@ -422,9 +432,9 @@ async fn hba_rules_change_when_postgresql_reloads_them() {
     let (node, lax) = (fixture.node(|_| {}), fixture.node(|s| s.clusters[0].enforce_hba = false));
     let other = Login { host: 2, ..LOGIN };
     let agree = async |login: &Login<'_>, is_admitted: bool| {
-        let expected = login.result(fixture.direct).await;
+        let expected = fixture.outcome(login, fixture.direct).await;
         assert_eq!(expected.is_ok(), is_admitted, "{expected:?}");
-        assert_eq!(login.result(node.proxy.rw).await, expected);
+        assert_eq!(fixture.outcome(login, node.proxy.rw).await, expected);
     };
     agree(&other, true).await;
     fixture.write_rules(PROXY).await;

@@ -39,8 +39,10 @@ pub struct TestCertificate {
 impl TestCertificate {
     pub fn new() -> TestCertificate {
         let key = KeyPair::generate().expect("generate a key pair");
-        let cert = CertificateParams::new(["127.0.0.1".to_owned()])
+        let mut cert = CertificateParams::new(["127.0.0.1".to_owned()])
             .expect("create the certificate parameters");
+        // Before version 15, libpq ignores an IP address among the alternative names.
+        cert.distinguished_name.push(rcgen::DnType::CommonName, "127.0.0.1");
         let cert = cert.self_signed(&key).expect("sign the certificate");
         let certificate = Certificate::from_pem(&cert.pem(), &key.serialize_pem())
             .expect("parse the certificate");
