@@ -7,6 +7,9 @@ const SCHEMA: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
     'BEGIN PERFORM pg_sleep(600); RETURN NULL; END'; \
     CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED \
     FOR EACH ROW WHEN (NEW.k < 0) EXECUTE FUNCTION slow()";
+/// Notifies, although its text does not show that.
+const DYNAMIC: &str = "CREATE FUNCTION dynamic(int) RETURNS tsvector LANGUAGE plpgsql AS \
+    $$BEGIN EXECUTE 'NOT' || 'IFY news'; RETURN ''; END$$; CREATE VIEW dynamic_view AS SELECT dynamic(1)";
 const BEGIN: &str = "Q BEGIN; INSERT INTO t VALUES (?)";
 /// The ways to commit the key `?`: the setup, the request, and its replies.
 const COMMITS: [(&str, &str, &str); 4] = [
@@ -55,6 +58,25 @@ impl Failover {
             }
         }
         until_backends(&self.admin, before + clients.len(), WAITING).await;
+        clients
+    }
+
+    /// Cuts the link while a commit after `setup` is in flight on each port. The server gets its
+    /// Bind only after it has answered the probe.
+    async fn lose_commits_without_id(&self, setup: &'static str) -> Vec<(RawClient, Commit)> {
+        let mut clients = Vec::new();
+        for port in self.ports {
+            let mut client = RawClient::after(port, "P c:END|S").await;
+            assert!(client.run(setup).await.ends_with("C<T>"), "{setup}");
+            client.start("B c").await;
+            clients.push((client, (setup, "E|S", "[40001]<I>")));
+        }
+        until_backends(&self.admin, clients.len(), "state = 'active' AND query = 'END'").await;
+        self.link.cut();
+        for (client, (_, request, _)) in &mut clients {
+            client.start(request).await;
+        }
+        self.link.until_swallowed(clients.len()).await;
         clients
     }
 
@@ -159,7 +181,14 @@ async fn only_proven_outcomes_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_with_an_unreached_id_or_none_fails() {
-    let failover = Failover::start(true, SCHEMA).await;
+    // Only the statements that name them can run these.
+    let schema = format!(
+        "{SCHEMA}; {DYNAMIC}; CREATE TABLE audited (notify_at date); \
+         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS \
+           'BEGIN EXECUTE ''NOTIFY news''; RETURN NEW; END'; \
+         CREATE TRIGGER audit BEFORE INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit()"
+    );
+    let failover = Failover::start(true, &schema).await;
     let extension = "CREATE EXTENSION isn";
     failover.admin.batch_execute(extension).await.expect(extension);
     flush_wal(&failover.admin).await;
@@ -168,22 +197,17 @@ async fn a_commit_with_an_unreached_id_or_none_fails() {
     let skip_ids = "BEGIN; SELECT pg_current_xact_id(); ROLLBACK;".repeat(100);
     failover.admin.batch_execute(&skip_ids).await.expect("use up IDs");
     let mut clients = failover.start_commits("-1", &[(BEGIN, "Q COMMIT", "[40001]<I>")]).await;
-    // These have no ID at all. The server gets their Bind only after it has answered the probe.
-    let read_only = ("Q BEGIN; TABLE t", "E|S", "[40001]<I>");
-    let mut readers = Vec::new();
-    for port in failover.ports {
-        let mut reader = RawClient::after(port, "P c:END|S").await;
-        assert_eq!(reader.run(read_only.0).await, "CTC<T>");
-        reader.start("B c").await;
-        readers.push((reader, read_only));
-    }
-    until_backends(&failover.admin, readers.len(), "state = 'active' AND query = 'END'").await;
-    failover.link.cut();
-    for (reader, (_, request, _)) in &mut readers {
-        reader.start(request).await;
-    }
-    failover.link.until_swallowed(readers.len()).await;
-    clients.extend(readers);
+    clients
+        .extend(failover.lose_commits_without_id("Q BEGIN; SELECT notify_at FROM audited").await);
+    failover.activate();
+    assert_outcomes(&mut clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commit_of_a_write_without_rows_fails() {
+    let failover = Failover::start(true, &format!("{SCHEMA}; {DYNAMIC}")).await;
+    failover.promote().await;
+    let mut clients = failover.lose_commits_without_id("Q BEGIN; DELETE FROM t").await;
     failover.activate();
     assert_outcomes(&mut clients).await;
 }
@@ -192,28 +216,43 @@ async fn a_commit_with_an_unreached_id_or_none_fails() {
 async fn a_commit_stays_unknown_if_stored_code_may_have_notified() {
     let trigger = "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY news; RETURN NULL; END'; \
         CREATE TRIGGER f AFTER DELETE ON t EXECUTE FUNCTION f()";
-    let view = "CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a";
-    let dynamic = "CREATE FUNCTION f() RETURNS int LANGUAGE plpgsql AS \
-        $$BEGIN EXECUTE 'NOT' || 'IFY news'; RETURN 1; END$$; CREATE VIEW v AS SELECT f()";
+    let schema = format!(
+        "{trigger}; {DYNAMIC}; CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a; \
+         CREATE FUNCTION purge() RETURNS int LANGUAGE sql AS 'DELETE FROM t WHERE false RETURNING k'; \
+         CREATE VIEW purged AS SELECT purge()"
+    );
+    let delete = "Q BEGIN; DELETE FROM t WHERE false";
+    let unchanged = [
+        delete,
+        "Q BEGIN; TABLE v",
+        "Q BEGIN; TABLE dynamic_view",
+        "Q BEGIN; TABLE purged",
+        "Q BEGIN; SELECT n.dynamic FROM unnest('{1}'::int[]) n",
+        "Q BEGIN; SELECT ('TABLE dynamic_view'::text).ts_stat",
+        "Q BEGIN; TABLE U&\"\\0076\"",
+        "P :BEGIN|B|E|B earlier|E|S",
+    ];
     let mut failed = Vec::new();
-    for (schema, setup, before_reply) in [
-        (trigger, "Q BEGIN; DELETE FROM t", ""),
-        (trigger, "Q BEGIN; DELETE FROM t", "DROP TRIGGER f ON t"),
-        (view, "Q BEGIN; TABLE v", ""),
-        (dynamic, "Q BEGIN; TABLE v", ""),
-    ] {
-        let failover = Failover::start(true, schema).await;
+    for (setups, before_reply) in [(&unchanged[..], ""), (&[delete], "DROP TRIGGER f ON t")] {
+        let failover = Failover::start(true, &schema).await;
         failover.stall_commits().await;
-        // The next commit that notifies waits for this one.
+        // The next commits that notify wait for this one.
         let mut first = RawClient::connect(failover.proxy.rw).await;
         first.start("Q NOTIFY news; INSERT INTO t VALUES (1)").await;
         failover.until_standby_has(1).await;
-        let mut notifier = RawClient::after(failover.proxy.rw, setup).await;
-        notifier.start("Q COMMIT").await;
-        until_backends(&failover.admin, 1, "wait_event_type = 'Lock'").await;
+        let mut notifiers = Vec::new();
+        for setup in setups {
+            let mut notifier = RawClient::after(failover.proxy.rw, "P earlier:TABLE v|S").await;
+            assert!(notifier.run(setup).await.ends_with("C<T>"), "{setup}");
+            notifier.start("Q COMMIT").await;
+            notifiers.push((notifier, setup));
+        }
+        until_backends(&failover.admin, notifiers.len(), "wait_event_type = 'Lock'").await;
         failover.promote().await.batch_execute(before_reply).await.expect(before_reply);
         failover.activate();
-        failed.extend((notifier.replies().await != "[08007]").then_some((schema, before_reply)));
+        for (mut notifier, setup) in notifiers {
+            failed.extend((notifier.replies().await != "[08007]").then_some((setup, before_reply)));
+        }
     }
     assert!(failed.is_empty(), "{failed:?}");
 }
