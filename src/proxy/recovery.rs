@@ -1,15 +1,16 @@
 //! Recovery of what the loss of a server interrupts, for pooled and dedicated sessions alike.
 //!
 //! ```text
-//!   request       keeps a client's unanswered messages, and tells what they can have done
-//!   commit_probe  reads a transaction's ID before its commit is sent
-//!   decision      whether to resend, and whether a commit succeeded, without I/O
-//!   code_version  shows that the catalogs are those that a read has used
-//!   stored_code   follows functions and views to side effects and notifications
-//!   lost_server   finds out what became of the old server
-//!   evidence      queries the next primary
-//!   answer        replies in the lost server's place
-//!   listeners     proves that a listener has missed no notification
+//!   request            keeps a client's unanswered messages, and tells what they can have done
+//!   commit_probe       reads a transaction's ID before its commit is sent
+//!   transaction_names  collects the identifiers in that transaction's statements
+//!   decision           whether to resend, and whether a commit succeeded, without I/O
+//!   code_version       shows that the catalogs are those that a read has used
+//!   stored_code        follows functions and views to side effects and notifications
+//!   lost_server        finds out what became of the old server
+//!   evidence           queries the next primary
+//!   answer             replies in the lost server's place
+//!   listeners          proves that a listener has missed no notification
 //! ```
 
 mod answer;
@@ -21,6 +22,7 @@ mod listeners;
 mod lost_server;
 mod request;
 mod stored_code;
+mod transaction_names;
 
 use std::io;
 use std::sync::Mutex;
@@ -174,10 +176,7 @@ impl InterruptedSession<'_> {
             CommitProgress::NotSent => CommitOutcome::Aborted,
             CommitProgress::Sent(sent) => {
                 let may_write_at_commit = sent.xid.is_none()
-                    && (sent.may_notify
-                        || is_dirty
-                        || !(self.is_plain_read(log, effect, deadline).await
-                            || self.prove_no_notification(sent.began, deadline).await));
+                    && (is_dirty || !self.prove_no_notification(sent, deadline).await);
                 self.resolve_commit(sent.xid, may_write_at_commit, deadline).await
             }
         };
@@ -189,36 +188,13 @@ impl InterruptedSession<'_> {
             true => VersionKind::History,
             false => VersionKind::Definitions,
         };
-        let is_plain = self.is_plain(log, effect, kind, deadline).await;
-        Evidence { outcome, is_harmless: is_plain || !effect.commits_read, calls_code: !is_plain }
-    }
-
-    /// Checks for a proven read outside a transaction, which cannot have notified.
-    async fn is_plain_read(
-        &self,
-        log: &RequestLog,
-        effect: Option<&RequestEffect>,
-        deadline: Instant,
-    ) -> bool {
-        let read = effect.filter(|effect| effect.commits_read && !effect.may_commit);
-        let Some(read) = read else { return false };
-        self.is_plain(log, read, VersionKind::Definitions, deadline).await
-    }
-
-    /// Checks that a request has run no code with side effects.
-    async fn is_plain(
-        &self,
-        log: &RequestLog,
-        effect: &RequestEffect,
-        kind: VersionKind,
-        deadline: Instant,
-    ) -> bool {
-        match log.sent_at {
+        let is_plain = match log.sent_at {
             _ if effect.calls_code => false,
             _ if effect.names.is_empty() => true,
             Some(sent_at) => self.prove_read(&effect.names, kind, sent_at, deadline).await,
             None => false,
-        }
+        };
+        Evidence { outcome, is_harmless: is_plain || !effect.commits_read, calls_code: !is_plain }
     }
 }
 

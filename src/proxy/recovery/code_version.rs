@@ -9,6 +9,8 @@ use std::time::Duration;
 use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 
+use super::stored_code::FIRES_WITHOUT_ROW;
+
 const REFRESH_INTERVAL: Duration = Duration::from_secs(55);
 
 /// How much a version proves.
@@ -24,7 +26,7 @@ pub(crate) enum VersionKind {
 impl VersionKind {
     pub(crate) const ALL: [Self; 2] = [Self::Definitions, Self::History];
 
-    /// Returns the version, as an expression over [`CodeVersion::SOURCE`]. NULL if there is none.
+    /// Returns the version, as an expression over [`CodeVersion::source`]. NULL if there is none.
     pub(crate) fn expression(self) -> &'static str {
         match self {
             Self::Definitions => "hash",
@@ -45,9 +47,11 @@ pub(crate) struct CodeVersion {
 }
 
 impl CodeVersion {
-    /// A `FROM` item with a hash of the existing objects. It has the triggers that can notify in a
+    /// Returns a `FROM` item with a hash of the existing objects. It has the triggers that can notify in a
     /// transaction without an ID.
-    pub(crate) const SOURCE: &str = "(
+    pub(crate) fn source() -> String {
+        format!(
+            "(
 SELECT concat(count(*), '/', sum(hashtextextended(concat(id, '/', version), 0))) FROM (
   SELECT oid, xmin FROM pg_proc WHERE oid >= 16384
   UNION ALL SELECT oid, xmin FROM pg_rewrite WHERE oid >= 16384
@@ -55,11 +59,13 @@ SELECT concat(count(*), '/', sum(hashtextextended(concat(id, '/', version), 0)))
   UNION ALL SELECT oid, xmin FROM pg_cast WHERE oid::int8 >= 16384
   UNION ALL SELECT oid, xmin FROM pg_constraint WHERE contypid > 0
   UNION ALL SELECT oid, xmin FROM pg_policy
-  UNION ALL SELECT oid, xmin FROM pg_trigger WHERE tgtype & 67 <> 1
+  UNION ALL SELECT oid, xmin FROM pg_trigger WHERE {FIRES_WITHOUT_ROW}
   UNION ALL SELECT inhrelid, i.xmin FROM pg_inherits i JOIN pg_foreign_table ON ftrelid = inhrelid
   UNION ALL SELECT oid, xmin FROM pg_class WHERE oid >= 16384 AND (relkind IN ('v', 'f')
     OR oid IN (SELECT polrelid FROM pg_policy))
-) object(id, version)) code(hash)";
+) object(id, version)) code(hash)"
+        )
+    }
 
     /// A standby may lag and has no history, so it only stands in while no primary is asked.
     pub(crate) fn is_due(&self, on_primary: bool) -> bool {

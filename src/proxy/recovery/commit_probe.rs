@@ -4,7 +4,7 @@
 //! Sync after a single statement outside a transaction block. So either the ID is known, or the
 //! transaction cannot have committed. The client's replies are held until the commit completes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -17,13 +17,13 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::StatementTexts;
+use super::transaction_names::TransactionNames;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::messages;
 use crate::pool::internal_query;
 use crate::routing::cluster::ClusterHandle;
 use crate::session::relay::Row;
 use crate::sql::last_statement::LastStatement;
-use crate::sql::setting_use::contains;
 use crate::sql::statement_kind::StatementKind;
 
 /// The probe in a transaction block calls this OID, `pg_current_xact_id_if_assigned`. That needs no
@@ -60,7 +60,8 @@ pub(crate) enum CommitProgress {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SentCommit {
     pub(super) xid: Option<u64>,
-    pub(super) may_notify: bool,
+    /// The identifiers in the statements of a transaction without an ID, if they are known.
+    pub(super) names: Option<BTreeSet<Vec<u8>>>,
     pub(super) began: Option<Instant>,
     /// The replies that the client lacks if the commit succeeds.
     pub(super) replies: Vec<u8>,
@@ -105,7 +106,7 @@ pub(crate) struct CommitProbe {
     held: Vec<u8>,
     /// Whether the client has the start of the first held message.
     splits_message: bool,
-    may_notify: bool,
+    names: TransactionNames,
     /// A time before the start of the current transaction.
     began: Option<Instant>,
     is_refused: Arc<AtomicBool>,
@@ -147,7 +148,8 @@ impl CommitProbe {
                 self.batch =
                     Batch { in_block: status != transaction_status::IDLE, ..Batch::default() };
                 if !self.batch.in_block {
-                    (self.may_notify, self.began) = (false, Some(Instant::now()));
+                    self.names.clear();
+                    self.began = Some(Instant::now());
                 }
                 if status != transaction_status::FAILED
                     && !self.is_suspended
@@ -205,16 +207,19 @@ impl CommitProbe {
         is_whole: bool,
         statements: &impl StatementTexts,
     ) {
-        // `(query).ts_stat` runs a query, and the tracker sees no call in it.
-        let notifies = |text: &[u8]| contains(text, "notify") || contains(text, "ts_stat");
-        self.may_notify |= match tag {
-            frontend::QUERY | frontend::PARSE => !is_whole || notifies(body),
+        let (first, rest) = split_cstring(body);
+        match tag {
+            frontend::QUERY => self.names.add(is_whole.then_some(first)),
+            frontend::PARSE => self.names.add(is_whole.then(|| split_cstring(rest).0)),
             frontend::BIND => {
-                let name = split_cstring(split_cstring(body).1).0;
-                statements.text(name).map_or(self.batch.parsed.is_none(), notifies)
+                let text = statements.text(split_cstring(rest).0);
+                // Otherwise it was added with its Parse.
+                if text.is_some() || self.batch.parsed.is_none() {
+                    self.names.add(text);
+                }
             }
-            _ => false,
-        };
+            _ => {}
+        }
         let batch = &mut self.batch;
         let is_tracked = match batch.phase {
             Phase::Watching => batch.watch(tag, body, statements),
@@ -274,7 +279,7 @@ impl CommitProbe {
                 });
                 self.batch.commit = xid.map(|xid| SentCommit {
                     xid,
-                    may_notify: self.may_notify,
+                    names: None,
                     began: self.began,
                     replies: Vec::new(),
                 });
@@ -342,7 +347,10 @@ impl CommitProbe {
     pub(crate) fn interrupt(&mut self) -> CommitProgress {
         (self.held, self.splits_message) = (Vec::new(), false);
         match std::mem::take(&mut self.batch) {
-            Batch { is_sent: true, commit: Some(commit), .. } => CommitProgress::Sent(commit),
+            Batch { is_sent: true, commit: Some(commit), .. } => {
+                let names = commit.xid.map_or_else(|| self.names.all(), |_| None);
+                CommitProgress::Sent(SentCommit { names, ..commit })
+            }
             Batch {
                 in_block: false,
                 has_executed: true,

@@ -11,6 +11,7 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::commit_probe::SentCommit;
 use super::decision::{CommitFacts, CommitOutcome, XidBound, decide_commit};
 use super::{CodeVersion, InterruptedSession, VersionKind, stored_code};
 use crate::pool::{PRIMARY_ONLY_QUERY, load_for_stamp};
@@ -34,6 +35,9 @@ const HAS_FOREIGN_DATA: &str =
 /// Whether any of the names `$1` is a view, or has rules or row security.
 const NAMES_VIEW: &str = "EXISTS (SELECT FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
     AND (relhasrules OR relrowsecurity))";
+
+/// The statements that can have an effect without a transaction ID, and without calling a function.
+const EFFECT_KEYWORDS: [&str; 6] = ["copy", "delete", "insert", "merge", "notify", "update"];
 
 type StartedCheck = (Instant, Arc<OnceCell<bool>>);
 
@@ -132,14 +136,18 @@ impl InterruptedSession<'_> {
         }
     }
 
-    /// Checks that no stored code has notified in a transaction that has written nothing.
-    pub(super) async fn prove_no_notification(
-        &self,
-        began: Option<Instant>,
-        deadline: Instant,
-    ) -> bool {
-        let Some(began) = began else { return false };
-        self.disprove(&stored_code::may_notify(), VersionKind::Definitions, began, deadline).await
+    /// Checks that a transaction that has written nothing has not notified either.
+    pub(super) async fn prove_no_notification(&self, sent: &SentCommit, deadline: Instant) -> bool {
+        let (Some(names), Some(began)) = (&sent.names, sent.began) else { return false };
+        let is_read = !EFFECT_KEYWORDS.iter().any(|keyword| names.contains(keyword.as_bytes()));
+        let Some(names) = ascii_names(names) else { return false };
+        let disprove = async |condition: String| {
+            self.disprove(&condition, VersionKind::Definitions, began, deadline).await
+        };
+        // Separate queries, because all sessions share the expensive last one.
+        (is_read && disprove(stored_code::has_effect(&names)).await)
+            || (disprove(stored_code::notifies(&names)).await
+                && disprove(stored_code::any_write_notifies()).await)
     }
 
     /// Checks that a read with these identifiers had no side effect on the lost server.
@@ -150,16 +158,12 @@ impl InterruptedSession<'_> {
         sent_at: Instant,
         deadline: Instant,
     ) -> bool {
-        // Only ASCII reads the same in the client's encoding and the server's.
-        if !names.iter().all(|name| name.is_ascii()) {
-            return false;
-        }
-        let names = stored_code::name_array(&Vec::from_iter(names));
+        let Some(names) = ascii_names(names) else { return false };
         // A standby writes nothing. Only code that reaches outside the database matters there.
         let names_view = if self.server.epoch.is_some() { NAMES_VIEW } else { "false" };
         let is_unfit =
             format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {names_view}").replace("$1", &names);
-        let has_effect = format!("{is_unfit} OR {}", stored_code::read_has_effect(&names));
+        let has_effect = format!("{is_unfit} OR {}", stored_code::has_effect(&names));
         self.disprove(&has_effect, kind, sent_at, deadline).await
     }
 
@@ -177,7 +181,7 @@ impl InterruptedSession<'_> {
         let sql = format!(
             "{condition} OR (SELECT {} FROM {}) IS DISTINCT FROM {}",
             kind.expression(),
-            CodeVersion::SOURCE,
+            CodeVersion::source(),
             quote::literal(&version)
         );
         let setup = if kind == VersionKind::History { load_for_stamp() } else { String::new() };
@@ -188,4 +192,10 @@ impl InterruptedSession<'_> {
         let key = (self.server.epoch, &self.startup.user, &database, &sql);
         self.port.cluster.checks.run(format!("{key:?}"), check).await
     }
+}
+
+/// Returns an SQL array. Only ASCII reads the same in the client's encoding and the server's.
+fn ascii_names(names: &BTreeSet<Vec<u8>>) -> Option<String> {
+    let is_ascii = names.iter().all(|name| name.is_ascii());
+    is_ascii.then(|| stored_code::name_array(&Vec::from_iter(names)))
 }

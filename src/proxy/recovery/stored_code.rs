@@ -18,24 +18,18 @@ const EXTENSIONS_RUNNING_SQL: &[&str] = &[
     "xml2",
 ];
 
-/// The read classifier has judged the built-in functions among the names.
-const READ_ROOTS: &str = "SELECT 'relid', oid, '' FROM pg_class WHERE relname = ANY ({names}) AND oid >= 16384 \
-    UNION SELECT 'funcid', oid, '' FROM pg_proc WHERE proname = ANY ({names}) AND oid >= 16384";
+/// Selects the triggers that can fire without a written row: all but `AFTER ... FOR EACH ROW`.
+pub(super) const FIRES_WITHOUT_ROW: &str = "tgtype & 67 <> 1";
 
-/// All that can run in a transaction that writes no row, which excludes `AFTER ... FOR EACH ROW`
-/// triggers. Any function counts, because a call can have a common name or the form `(x).name`.
-/// The C functions of extensions count only if stored code calls them.
-const TRANSACTION_ROOTS: &str = "SELECT 'tree', 0, tree FROM expressions \
-    UNION SELECT 'tree', 0, concat(ev_qual, ev_action) FROM pg_rewrite WHERE ev_type <> '1' AND oid >= 16384 \
-    UNION SELECT 'tree', 0, polwithcheck::text FROM pg_policy \
-    UNION SELECT 'tree', 0, conbin::text FROM pg_constraint WHERE conrelid > 0 \
-    UNION SELECT 'tree', 0, adbin::text FROM pg_attrdef \
-    UNION SELECT 'tree', 0, typdefaultbin::text FROM pg_type WHERE typdefaultbin IS NOT NULL \
-    UNION SELECT 'tree', 0, tgqual::text FROM pg_trigger WHERE tgqual IS NOT NULL \
-    UNION SELECT 'funcid', tgfoid, '' FROM pg_trigger WHERE tgtype & 67 <> 1 \
-    UNION SELECT 'funcid', oid, '' FROM pg_proc WHERE oid >= 16384 AND prokind <> 'p' \
-      AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype) \
-      AND NOT (prolang IN (12, 13) AND (tableoid, oid) IN (SELECT class, id FROM members))";
+/// The expressions that a write can evaluate before it has a transaction ID.
+const WRITE_EXPRESSIONS: &str = "SELECT concat(ev_qual, ev_action) FROM pg_rewrite WHERE ev_type <> '1' AND oid >= 16384 \
+    UNION SELECT concat(polqual, polwithcheck) FROM pg_policy \
+    UNION SELECT conbin::text FROM pg_constraint WHERE conrelid > 0 \
+    UNION SELECT adbin::text FROM pg_attrdef \
+    UNION SELECT typdefaultbin::text FROM pg_type \
+    UNION SELECT concat(indexprs, indpred) FROM pg_index \
+    UNION SELECT partexprs::text FROM pg_partitioned_table \
+    UNION SELECT tgqual::text FROM pg_trigger";
 
 /// Returns an SQL array of ASCII names.
 pub(super) fn name_array(names: &[impl AsRef<[u8]>]) -> String {
@@ -43,14 +37,27 @@ pub(super) fn name_array(names: &[impl AsRef<[u8]>]) -> String {
     format!("ARRAY[{}]::name[]", Vec::from_iter(names).join(", "))
 }
 
-/// Whether a read with the identifiers of this [`name_array`] can have a side effect.
-pub(super) fn read_has_effect(names: &str) -> String {
-    reaches(&READ_ROOTS.replace("{names}", names), "volatile")
+/// Whether the objects with the names of this [`name_array`] can have a side effect when read.
+pub(super) fn has_effect(names: &str) -> String {
+    reaches(&named(names), "volatile")
 }
 
-/// Whether stored code can notify in a transaction that writes no row.
-pub(super) fn may_notify() -> String {
-    reaches(TRANSACTION_ROOTS, "notifies")
+/// Whether they can notify, other than through [`any_write_notifies`].
+pub(super) fn notifies(names: &str) -> String {
+    reaches(&named(names), "notifies")
+}
+
+/// Whether a write to some table can notify although it changes no row.
+pub(super) fn any_write_notifies() -> String {
+    let roots = format!(
+        "SELECT 'tree', 0, tree FROM ({WRITE_EXPRESSIONS}) expression(tree) \
+         UNION SELECT 'funcid', tgfoid, '' FROM pg_trigger WHERE {FIRES_WITHOUT_ROW}"
+    );
+    reaches(&roots, "notifies")
+}
+
+fn named(names: &str) -> String {
+    format!("SELECT 'name'::text, 0, unnest({names})::text")
 }
 
 fn reaches(roots: &str, finding: &str) -> String {

@@ -113,7 +113,7 @@ impl DatabaseScans {
                 return Ok(());
             }
             let columns = VersionKind::ALL.map(VersionKind::expression).join(", ");
-            let sql = format!("SELECT {columns} FROM {}", CodeVersion::SOURCE);
+            let sql = format!("SELECT {columns} FROM {}", CodeVersion::source());
             for row in query(wire, backend, &[&sql], for_client).await? {
                 for kind in VersionKind::ALL {
                     self.code_version.received(kind, column(&row, kind as usize));
