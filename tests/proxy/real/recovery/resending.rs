@@ -74,6 +74,9 @@ async fn harmless_requests_are_resent() {
         ("Q", "Q BEGIN; SELECT claim()", "[40001]<E>"),
         ("Q", "P s:DELETE FROM t|S", "1<I>"),
         ("Q", "Q TABLE t", "TC<I>"),
+        ("Q", "Q TABLE totals", "TDC<I>"),
+        ("Q", "Q TABLE secured", "TDC<I>"),
+        ("Q", "Q SELECT (0::oid).lo_create", "[08007]"),
         ("Q", &long, "TDC<I>"),
         ("P s:TABLE t|S", "B s|E|S", "2C<I>"),
         ("P :TABLE t|S", "B|E|S", "2C<I>"),
@@ -81,7 +84,13 @@ async fn harmless_requests_are_resent() {
         ("Q BEGIN", "P :TABLE t|H|S", "[40001]<E>"),
         ("Q BEGIN", "Q COMMIT", "[08007]"),
     ];
-    let Some(failover) = Failover::with_library(SCHEMA).await else { return };
+    let schema = format!(
+        "{SCHEMA}; CREATE FUNCTION total() RETURNS bigint STABLE LANGUAGE sql AS 'SELECT count(*) FROM t'; \
+         CREATE VIEW totals AS SELECT total(); CREATE TABLE secured AS SELECT 0 AS n; \
+         CREATE POLICY p ON secured USING (n = total()); \
+         ALTER TABLE secured ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+    );
+    let Some(failover) = Failover::with_library(&schema).await else { return };
     assert!(lose_host(failover, &cases).await.counters().resent > 0);
 }
 
@@ -181,6 +190,7 @@ async fn a_read_that_may_write_is_not_resent() {
     for (at_start, after_login, read, before_reply) in [
         ("", "", "TABLE claims", ""),
         ("", "", "TABLE claims", "DROP VIEW claims; CREATE TABLE claims ()"),
+        (secured, "", "TABLE r", ""),
         (secured, "", "TABLE r", "ALTER TABLE r DISABLE ROW LEVEL SECURITY"),
         ("", view, "TABLE v", "DROP VIEW v; VACUUM pg_rewrite, pg_depend"),
         ("CREATE DOMAIN d int", constraint, "SELECT 1::d", "ALTER DOMAIN d DROP CONSTRAINT c"),
