@@ -73,7 +73,6 @@ pub(crate) use exchange::internal_query;
 pub(crate) use library::load_for_stamp;
 pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled, wait_while_paused};
 pub(crate) use pause::PauseChange;
-pub(crate) use routing::PRIMARY_ONLY_QUERY;
 pub(crate) use share::Loads;
 pub(crate) use startup::PooledStartup;
 pub(crate) use unpooled::UnpooledSlot;

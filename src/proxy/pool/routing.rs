@@ -34,7 +34,7 @@ const CACHED_NAMES_MAX: usize = 10_000;
 /// policies that use any of these or a built-in function that depends on the server. Runs with
 /// `search_path = pg_catalog`. A built-in function of one argument can be called as `(x).name`.
 /// The test of `relhassubclass` avoids a scan of `pg_inherits` for each partition.
-pub(crate) const PRIMARY_ONLY_QUERY: &str = r#"
+const PRIMARY_ONLY_QUERY: &str = r#"
 WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
 used(name, kind, id) AS (
   SELECT relname, 'relid' COLLATE "C", oid FROM pg_class JOIN wanted ON relname = name

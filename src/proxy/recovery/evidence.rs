@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::commit_probe::SentCommit;
 use super::decision::{CommitFacts, CommitOutcome, XidBound, decide_commit};
 use super::{CodeVersion, InterruptedSession, VersionKind, stored_code};
-use crate::pool::{PRIMARY_ONLY_QUERY, load_for_stamp};
+use crate::pool::load_for_stamp;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::RETRY_BACKOFF;
 
@@ -31,10 +31,6 @@ const EARLIER_PROMOTIONS: &str = "shobj_description(1664, 'pg_tablespace')";
 /// The lost transaction may have created its own foreign server and tables.
 const HAS_FOREIGN_DATA: &str =
     "EXISTS (SELECT FROM pg_foreign_data_wrapper WHERE fdwname NOT IN ('file_fdw', 'dblink_fdw'))";
-
-/// Whether any of the names `$1` is a view, or has rules or row security.
-const NAMES_VIEW: &str = "EXISTS (SELECT FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
-    AND (relhasrules OR relrowsecurity))";
 
 /// The statements that can have an effect without a transaction ID, and without calling a function.
 const EFFECT_KEYWORDS: [&str; 6] = ["copy", "delete", "insert", "merge", "notify", "update"];
@@ -159,12 +155,7 @@ impl InterruptedSession<'_> {
         deadline: Instant,
     ) -> bool {
         let Some(names) = ascii_names(names) else { return false };
-        // A standby writes nothing. Only code that reaches outside the database matters there.
-        let names_view = if self.server.epoch.is_some() { NAMES_VIEW } else { "false" };
-        let is_unfit =
-            format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {names_view}").replace("$1", &names);
-        let has_effect = format!("{is_unfit} OR {}", stored_code::has_effect(&names));
-        self.disprove(&has_effect, kind, sent_at, deadline).await
+        self.disprove(&stored_code::has_effect(&names), kind, sent_at, deadline).await
     }
 
     /// Checks that a `condition` on the stored code is false, and has been so `since` that time.
