@@ -15,7 +15,7 @@ use crate::state::CloseReason;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::live_status::LiveStatus;
-use crate::state::observation::{MemberCondition, MemberReport};
+use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 
 /// Runs the planner after `ms` milliseconds during which the primary renews its lease and no
 /// standby streams. `blocked` lists the standbys that cannot connect to the primary, each with the
@@ -55,11 +55,13 @@ fn cluster(members: &str, w: u32) -> (Bench, TestLeader) {
     (bench, leader)
 }
 
-/// Simulates a failover that makes member `b` the writable primary of epoch 3.
+/// Simulates a failover that makes member `b` the writable primary of the next epoch.
 fn fail_over(bench: &mut Bench, reason: CloseReason) {
+    let (old, lineage) = (bench.state().epoch.0, bench.state().lineage.clone());
     bench.close(reason, false);
-    let evidence = vec![sealed("b", 3, 2, 500), sealed("c", 3, 2, 500)];
-    bench.ok(grant(bench, "b", evidence, any(3, 1, "a c")));
+    let seal = |name| SealedState { lineage: lineage.clone(), ..sealed(name, old + 1, old, 500) };
+    let evidence = ["a", "b", "c"].map(seal).to_vec();
+    bench.ok(grant(bench, "b", evidence, any(old + 1, 1, "a c")));
     bench.ok(promotion(bench, 500));
     bench.ok(activation(bench));
 }
@@ -231,14 +233,18 @@ fn unreachable_new_primary_is_replaced_before_activation() {
 }
 
 #[test]
-fn failovers_for_blocked_replication_are_five_minutes_apart() {
+fn failovers_for_blocked_replication_back_off() {
     let (mut bench, mut leader) = cluster("a b c", 1);
-    fail_over(&mut bench, CloseReason::Unreachable);
-    bench.wall.0 += 299_999;
-    let plan = plan_blocked(&bench, &mut leader, 12_000, &[("a", "c"), ("c", "a")]);
-    assert!(!closes(&plan) && rules(&plan).contains(&"takeover.unreachable"), "{plan:?}");
-    bench.wall.0 += 1;
-    assert!(closes(&leader.plan(&bench)));
+    // (seconds without a fault, seconds that must follow the next failover)
+    for (calm, interval) in [(0, 20), (0, 40), (0, 80), (0, 160), (0, 300), (0, 300), (3600, 20)] {
+        bench.wall.0 += calm * 1000;
+        fail_over(&mut bench, CloseReason::Unreachable);
+        bench.wall.0 += interval * 1000 - 1;
+        let plan = plan_blocked(&bench, &mut leader, 12_000, &[("a", "c"), ("c", "a")]);
+        assert!(!closes(&plan) && rules(&plan).contains(&"takeover.unreachable"), "{plan:?}");
+        bench.wall.0 += 1;
+        assert!(closes(&leader.plan(&bench)), "after {interval} s");
+    }
 }
 
 #[test]
