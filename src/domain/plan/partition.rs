@@ -23,8 +23,11 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(7);
 const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(3);
 /// Time without a report from the primary after which its standbys' reports suffice.
 const MISSING_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Minimum time between two failovers away from a primary that its standbys cannot connect to.
-const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
+/// Minimum time after a failover for blocked replication until the next. It doubles with each one in
+/// [`BACKOFF_PERIOD`], because a fault that follows the primary would make them endless.
+const FAILOVER_INTERVAL_MIN: Duration = Duration::from_secs(20);
+const FAILOVER_INTERVAL_MAX: Duration = Duration::from_secs(300);
+const BACKOFF_PERIOD: Duration = Duration::from_secs(3600);
 /// How long a primary that was replaced because its standbys could not connect is excluded as a
 /// failover candidate. After that, it is better than no primary.
 const EXCLUSION_TTL: Duration = Duration::from_secs(10);
@@ -70,7 +73,7 @@ impl PlanPass<'_> {
             return None;
         }
         let reason = CloseReason::Unreachable;
-        let wait = self.time_left(reason, FAILOVER_INTERVAL);
+        let wait = self.time_left(reason, self.failover_interval());
         findings.push(Finding::PrimaryUnreachable {
             member: tenure.member.clone(),
             standbys,
@@ -164,15 +167,26 @@ impl PlanPass<'_> {
             && !without(Mutant::NoDamping)
     }
 
-    /// Returns what remains of `interval` since a primary was last deposed for `reason`. It uses
-    /// the event history and wall time so that it survives a Raft election.
+    /// Returns how long after the latest failover for blocked replication the next may begin.
+    fn failover_interval(&self) -> Duration {
+        let recent = self.ages(CloseReason::Unreachable).filter(|age| *age < BACKOFF_PERIOD);
+        let double = |interval: Duration, _| FAILOVER_INTERVAL_MAX.min(2 * interval);
+        recent.skip(1).fold(FAILOVER_INTERVAL_MIN, double)
+    }
+
+    /// Returns what remains of `interval` since a primary was last deposed for `reason`.
     fn time_left(&self, reason: CloseReason, interval: Duration) -> Option<Duration> {
-        let last = self.state.history.iter().rev().find(
-            |event| matches!(&event.kind, EventKind::EpochClosed { reason: r, .. } if *r == reason),
-        )?;
-        // A clock that was set back must not extend the interval without bound.
-        let elapsed = Duration::from_millis(self.wall.0.abs_diff(last.at.0));
-        interval.checked_sub(elapsed).filter(|left| !left.is_zero())
+        interval.checked_sub(self.ages(reason).next()?).filter(|left| !left.is_zero())
+    }
+
+    /// Returns how long ago each primary was deposed for `reason`, latest first. It uses the event
+    /// history and wall time so that it survives a Raft election.
+    fn ages(&self, reason: CloseReason) -> impl Iterator<Item = Duration> {
+        let closings = self.state.history.iter().rev().filter(move |event| {
+            matches!(&event.kind, EventKind::EpochClosed { reason: r, .. } if *r == reason)
+        });
+        // A clock that was set back must not extend an interval without bound.
+        closings.map(|event| Duration::from_millis(self.wall.0.abs_diff(event.at.0)))
     }
 }
 
