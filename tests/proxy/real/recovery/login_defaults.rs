@@ -166,33 +166,44 @@ async fn a_session_migrates_with_a_default_in_another_encoding() {
 #[tokio::test(flavor = "multi_thread")]
 async fn defaults_that_change_during_a_login_are_kept() {
     let pooled = PoolFixture::start("", |settings| settings.pool_size = 2).await;
-    let connect = async |port: SocketAddr| {
-        let mut config = config(port, USER);
-        let (client, connection) = config.dbname("raced").connect(NoTls).await.expect("log in");
+    change_defaults_during_logins(&pooled, 1, "").await;
+    let revoke = "REVOKE EXECUTE ON FUNCTION pg_conf_load_time FROM PUBLIC";
+    change_defaults_during_logins(&pooled, 2, revoke).await;
+}
+
+/// Uses a new database, in which the superuser first runs `revoke`.
+async fn change_defaults_during_logins(pooled: &PoolFixture, epoch: u64, revoke: &str) {
+    let database = format!("raced{epoch}");
+    let connect_as = async |port: SocketAddr, user: &str| {
+        let mut config = config(port, user);
+        let (client, connection) = config.dbname(&database).connect(NoTls).await.expect("log in");
         tokio::spawn(connection);
         client
     };
+    let connect = async |port: SocketAddr| connect_as(port, USER).await;
     let state = "SELECT concat_ws('|', current_setting('search_path'), interval '1 day', \
         current_setting('bytea_output'), current_setting('app.' || 'changed'), \
         nullif(current_setting('app.' || 'added', true), ''), \
         current_setting('xmlbinary'), current_setting('xmloption'))";
-    pooled.administer("CREATE DATABASE raced").await;
-    let setup = "ALTER ROLE app SUPERUSER; ALTER DATABASE raced SET search_path = a; \
+    pooled.administer(&format!("CREATE DATABASE {database}")).await;
+    let setup = "ALTER DATABASE raced SET search_path = a; \
         ALTER DATABASE raced SET IntervalStyle = iso_8601; ALTER DATABASE raced SET app.changed = 1; \
         ALTER DATABASE raced SET xmlbinary = hex; ALTER ROLE app IN DATABASE raced SET xmloption = document";
-    pooled.administer(setup).await;
+    pooled.administer(&setup.replace("raced", &database)).await;
     let direct_port: SocketAddr = ([127, 0, 0, 1], pooled.primary.port).into();
+    let admin = connect_as(direct_port, "postgres").await;
+    run(&admin, revoke).await;
     let direct = connect(direct_port).await;
     let change = "BEGIN; ALTER DATABASE raced SET search_path = b; \
         ALTER DATABASE raced SET IntervalStyle = postgres; ALTER DATABASE raced SET bytea_output = escape; \
         ALTER DATABASE raced SET app.changed = 2; ALTER DATABASE raced SET app.added = 2; \
         ALTER DATABASE raced RESET xmlbinary; ALTER ROLE app IN DATABASE raced RESET ALL; \
         LOCK pg_operator";
-    run(&direct, change).await;
+    run(&admin, &change.replace("raced", &database)).await;
     let commit = async {
         // Before PostgreSQL 14, the first query asks whether the server is a primary.
         pooled.until_backends(2, "wait_event_type = 'Lock' AND query ~ 'SELECT'").await;
-        run(&direct, "COMMIT").await;
+        run(&admin, "COMMIT").await;
     };
     let (dedicated, shared, ()) =
         tokio::join!(connect(pooled.proxy.rw), connect(pooled.port), commit);
@@ -203,13 +214,12 @@ async fn defaults_that_change_during_a_login_are_kept() {
         [old.as_str(), new.as_str()],
         ["a|P1D|hex|1|hex|document", "b|1 day|escape|2|2|base64|content"]
     );
-    assert_eq!(value_or_sqlstate(&later, state).await, new);
-    switch_over(&pooled, 1).await;
-    until("the dedicated session migrates", async || {
-        pooled.proxy.inner.stats().cluster_stats()[0].counters.moved > 0
-    })
-    .await;
+    assert_eq!(value_or_sqlstate(&later, state).await, new, "{revoke}");
+    let moved = || pooled.proxy.inner.stats().cluster_stats()[0].counters.moved;
+    let before = moved();
+    switch_over(pooled, epoch).await;
+    until("the dedicated session migrates", async || moved() > before).await;
     for client in [&dedicated, &shared] {
-        assert_eq!(value_or_sqlstate(client, state).await, old);
+        assert_eq!(value_or_sqlstate(client, state).await, old, "{revoke}");
     }
 }
