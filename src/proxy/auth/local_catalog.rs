@@ -517,12 +517,25 @@ pub(crate) async fn simple_query<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
+    let mut rows = Vec::new();
+    simple_query_into(server, sql, &mut rows).await.map(|()| rows)
+}
+
+/// Like [`simple_query`], but the caller also gets the rows that precede an error.
+pub(super) async fn simple_query_into<S>(
+    server: &mut MessageStream<S>,
+    sql: &str,
+    rows: &mut Vec<Row>,
+) -> Result<(), QueryError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
     server.send(&message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat())).await?;
-    let (mut rows, mut error) = (Vec::new(), None);
+    let mut error = None;
     loop {
         let (tag, reply) = server.read_message_limited(ROW_BYTES_MAX).await?;
         match tag {
-            backend::READY_FOR_QUERY => return error.map_or(Ok(rows), Err),
+            backend::READY_FOR_QUERY => return error.map_or(Ok(()), Err),
             backend::ERROR_RESPONSE => {
                 error = Some(QueryError::Rejected(LoginFailure::ServerError(reply).to_string()));
             }

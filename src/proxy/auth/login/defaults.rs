@@ -86,8 +86,7 @@ pub(crate) struct LoginDefaults {
 
 impl LoginDefaults {
     /// Returns the SQL for the two columns that [`Self::parse`] takes, which needs at most the
-    /// privileges of `access`. `role` and `database` are expressions for OIDs. With full access, a
-    /// third column is for [`Self::add_removed`].
+    /// privileges of `access`. `role` and `database` are expressions for OIDs.
     pub(super) fn columns(role: &str, database: &str, access: DefaultsAccess) -> String {
         let current = |from: &str| {
             hex_array("pg_catalog.concat(n, '=', pg_catalog.current_setting(n, true))", from)
@@ -107,10 +106,7 @@ impl LoginDefaults {
                     "(SELECT pg_catalog.split_part(pg_catalog.unnest(setconfig), '=', 1) \
                      FROM {rows}) s(n) WHERE n OPERATOR(pg_catalog.~~) '%.%'"
                 ));
-                // The client's settings must not affect the format.
-                let loaded_at = "pg_catalog.encode(\
-                    pg_catalog.timestamptz_send(pg_catalog.pg_conf_load_time()), 'hex')";
-                format!("pg_catalog.array_cat({effective}, {custom}), {stored}, {loaded_at}")
+                format!("pg_catalog.array_cat({effective}, {custom}), {stored}")
             }
             DefaultsAccess::Catalog => format!("{effective}, {stored}"),
             DefaultsAccess::Revoked => format!("{effective}, NULL"),
@@ -128,13 +124,13 @@ impl LoginDefaults {
         &mut self,
         server: &mut MessageStream,
         start: &StartupMessage,
-        loaded_at: &str,
+        loaded_at: Option<&str>,
     ) -> Result<(), LoginFailure> {
         let Some(stored) = &mut self.stored else { return Ok(()) };
         let (known, mut others) = (values(stored), values(&self.effective));
         others.retain(|name, _| !known.contains_key(name) && start.has_setting(name) != Some(true));
-        let key = [loaded_at.as_bytes(), encode(&others).as_slice()].concat();
-        if FROM_FILES.lock_unpoisoned().contains(&key) {
+        let key = loaded_at.map(|time| [time.as_bytes(), encode(&others).as_slice()].concat());
+        if key.as_ref().is_some_and(|key| FROM_FILES.lock_unpoisoned().contains(key)) {
             return Ok(());
         }
         let Some(applied) = settings_from_catalog(server).await? else { return Ok(()) };
@@ -142,7 +138,7 @@ impl LoginDefaults {
         others
             .retain(|name, value| applied.contains(name) || (name == b"role" && *value != b"none"));
         stored.extend(encode(&others));
-        if others.is_empty() {
+        if let Some(key) = key.filter(|_| others.is_empty()) {
             let mut from_files = FROM_FILES.lock_unpoisoned();
             if from_files.len() >= FROM_FILES_MAX {
                 from_files.clear();

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::defaults::DefaultsAccess;
 use super::{LoginDefaults, LoginFailure};
-use crate::auth::local_catalog::{QueryError, simple_query};
+use crate::auth::local_catalog::{QueryError, simple_query, simple_query_into};
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
@@ -22,6 +22,10 @@ const ROLE_OID: &str =
 /// Keeps a query without `pg_db_role_setting` from standing in for one that has only timed out.
 const IF_REVOKED: &str =
     "WHERE NOT pg_catalog.has_table_privilege('pg_catalog.pg_db_role_setting', 'SELECT')";
+/// A statement of its own, so that the first row still arrives if the function is revoked. The
+/// client's settings must not affect the format.
+const THEN_LOAD_TIME: &str = "; SELECT \
+    pg_catalog.encode(pg_catalog.timestamptz_send(pg_catalog.pg_conf_load_time()), 'hex')";
 /// Expressions for the database's OID. The privilege for either may be revoked.
 const DATABASE_OID: [&str; 2] = [
     "pg_catalog.substring(pg_catalog.pg_relation_filepath('pg_catalog.pg_class'), '([0-9]+)/[0-9]+$')",
@@ -48,10 +52,10 @@ static IDENTITY_QUERIES: LazyLock<Vec<String>> = LazyLock::new(|| {
 
 fn identity_query(database: &str, access: DefaultsAccess) -> String {
     let defaults = LoginDefaults::columns(ROLE_OID, database, access);
-    let condition = if access == DefaultsAccess::Revoked { IF_REVOKED } else { "" };
+    let end = if access == DefaultsAccess::Revoked { IF_REVOKED } else { THEN_LOAD_TIME };
     format!(
         "{QUERY_PREFIX} {ROLE_OID}, pg_catalog.current_setting('server_version_num'), {database}, \
-         {defaults} {condition}"
+         {defaults} {end}"
     )
 }
 
@@ -62,15 +66,16 @@ impl LoginIdentity {
         start: &StartupMessage,
     ) -> Result<Option<Self>, LoginFailure> {
         let ask = async {
+            let mut rows = Vec::new();
             // The client's statement_timeout applies until the first statement has run.
             for query in IDENTITY_QUERIES.iter().chain(IDENTITY_QUERIES.iter()) {
-                match simple_query(server, query).await {
-                    Err(QueryError::Rejected(_)) => {}
-                    Ok(rows) if rows.is_empty() => {}
-                    rows => return rows,
+                match simple_query_into(server, query, &mut rows).await {
+                    Ok(()) | Err(QueryError::Rejected(_)) if rows.is_empty() => {}
+                    Ok(()) | Err(QueryError::Rejected(_)) => break,
+                    Err(error) => return Err(error),
                 }
             }
-            Ok(Vec::new())
+            Ok(rows)
         };
         let rows = match timeout(QUERY_TIMEOUT, ask).await {
             Ok(Ok(rows)) => rows,
@@ -80,9 +85,8 @@ impl LoginIdentity {
         let Some(row) = rows.first() else { return Ok(None) };
         let Some(effective) = text(row, 3) else { return Ok(None) };
         let mut defaults = LoginDefaults::parse(effective, text(row, 4));
-        if let Some(loaded_at) = text(row, 5) {
-            defaults.add_removed(server, start, loaded_at).await?;
-        }
+        let loaded_at = rows.get(1).and_then(|row| text(row, 0));
+        defaults.add_removed(server, start, loaded_at).await?;
         Ok(Self::parse(row, defaults))
     }
 
