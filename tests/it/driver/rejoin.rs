@@ -28,6 +28,26 @@ async fn rejection_reason(member: &DriverMember, duty: &StandbyDuty, standby: &U
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clone_skips_the_backups_until_the_primary_accepts_writes() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    // Stands in for `hanode copy`.
+    let dir = tempfile::tempdir().unwrap();
+    let (program, attempted) = (dir.path().join("hanode"), dir.path().join("attempted"));
+    let script = format!("#!/bin/sh\ntouch {attempted:?}\nexit 1\n");
+    quorate_harness::config::write_file(&program, &script, 0o755);
+    for (name, active) in [("b", false), ("c", true)] {
+        let mut settings = env.settings(name);
+        settings.backups = Some(dir.path().join("node.toml"));
+        settings.guard_program.clone_from(&program);
+        let standby = DriverMember::new(settings).await;
+        let duty = StandbyDuty { active, ..a.follow_duty(2, &lineage) };
+        standby.db.clone_from(&duty, &spec(), Arc::new(|_, _| {})).await.unwrap();
+        assert_eq!(attempted.exists(), active);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cascading_standby_clones_and_streams() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
