@@ -37,7 +37,7 @@ use crate::message_stream::MessageStream;
 use crate::session::ProxyPort;
 use crate::stream::PeerTrust;
 
-pub(crate) use self::defaults::LoginDefaults;
+pub(crate) use self::defaults::{FileValuesCache, LoginDefaults};
 pub(crate) use self::identity::{DATABASE_OID_MAJOR, LoginIdentity, unidentified};
 pub(crate) use self::password::{unverifiable, verify_password};
 pub(crate) use self::server::{
@@ -168,6 +168,7 @@ pub(crate) async fn authenticate_client(
     port: &ProxyPort,
     proved: &mut Option<ClientProof>,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
+    let cache = &port.connector.file_values;
     let mut authenticated = match proved {
         Some(ClientProof { keys, sasl_final: last, check }) => {
             // No server has checked a cleartext password yet, so this one has to ask for it.
@@ -175,7 +176,7 @@ pub(crate) async fn authenticate_client(
                 return Err(Admission::unverifiable().into());
             }
             let mut authenticated =
-                reauthenticate(server, start, &keys.without_borrowing()).await?;
+                reauthenticate(server, start, &keys.without_borrowing(), cache).await?;
             authenticated.keys = Some(keys.clone());
             authenticated.auth_ok.splice(..0, last.iter().copied());
             authenticated
@@ -199,7 +200,8 @@ pub(crate) async fn authenticate_client(
         return Ok(authenticated);
     }
     if authenticated.keys.is_some() && authenticated.identity.is_none() {
-        authenticated.identity = LoginIdentity::query(&mut authenticated.server, start).await?;
+        authenticated.identity =
+            LoginIdentity::query(&mut authenticated.server, start, cache).await?;
     }
     // Without an identity, the proxy could not tell whether another login reaches the same role.
     let role = authenticated.identity.as_ref().map(|identity| identity.role);

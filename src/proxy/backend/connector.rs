@@ -24,7 +24,7 @@ use tokio_rustls::rustls::{self, RootCertStore};
 
 use super::late_connections::{Answered, LateConnections};
 use crate::auth::credentials::Credentials;
-use crate::auth::login::{LoginFailure, server_lost};
+use crate::auth::login::{FileValuesCache, LoginFailure, server_lost};
 use crate::frontend::certificate::Certificate;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -88,6 +88,7 @@ pub(crate) struct BackendConnector {
     login_certificate: watch::Receiver<Option<Certificate>>,
     tls: TlsConnector,
     late: LateConnections,
+    pub(crate) file_values: FileValuesCache,
 }
 
 impl BackendConnector {
@@ -102,6 +103,7 @@ impl BackendConnector {
             login_certificate,
             tls: tls_connector()?,
             late: LateConnections::default(),
+            file_values: FileValuesCache::default(),
         })
     }
 

@@ -146,7 +146,8 @@ impl NewSession {
         let open = async {
             let wire =
                 target.connector.connect_as(target.address, target.start, target.keys).await?;
-            let authenticated = login::reauthenticate(wire, target.start, target.keys).await;
+            let cache = &target.connector.file_values;
+            let authenticated = login::reauthenticate(wire, target.start, target.keys, cache).await;
             if target.epoch.is_some()
                 && authenticated.as_ref().is_err_and(LoginFailure::is_unauthorized)
             {

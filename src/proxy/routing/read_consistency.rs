@@ -215,7 +215,7 @@ async fn poll_server(
     };
     let log_in = async {
         let server = connector.connect_as(&address, start, keys).await?;
-        login::reauthenticate(server, start, keys).await
+        login::reauthenticate(server, start, keys, &connector.file_values).await
     };
     let mut server = match timeout(RESPONSE_TIMEOUT, log_in).await {
         Ok(Ok(authenticated)) => authenticated.server,

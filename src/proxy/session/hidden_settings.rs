@@ -114,7 +114,9 @@ impl Scanner {
         reads_code_version: bool,
     ) -> Result<Arc<StoredSettings>, LoginFailure> {
         let server = connector.connect_as(address, &self.startup, &self.keys).await?;
-        let mut server = login::reauthenticate(server, &self.startup, &self.keys).await?.server;
+        let login =
+            login::reauthenticate(server, &self.startup, &self.keys, &connector.file_values);
+        let mut server = login.await?.server;
         let stored = self.scan(&mut server).await;
         if reads_code_version {
             self.scans.refresh_code_version(&mut server, true).await?;

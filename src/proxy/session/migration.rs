@@ -371,7 +371,8 @@ async fn log_in_again(
     let mut startup = startup.clone();
     loop {
         let server = port.connector.connect_as(address, &startup, keys).await?;
-        let mut backend = login::reauthenticate(server, &startup, keys).await?;
+        let mut backend =
+            login::reauthenticate(server, &startup, keys, &port.connector.file_values).await?;
         if backend.role != role {
             let reason = "the server does not accept writes yet";
             return Err(LoginFailure::TryNextServer(reason.to_owned()));

@@ -143,7 +143,8 @@ pub(super) async fn last_replayed(
 ) -> Option<u64> {
     let server =
         port.connector.connect_as(address, &migration.startup, &migration.keys).await.ok()?;
-    let login = login::reauthenticate(server, &migration.startup, &migration.keys);
+    let cache = &port.connector.file_values;
+    let login = login::reauthenticate(server, &migration.startup, &migration.keys, cache);
     let mut server = login.await.ok()?.server;
     let lsn = replay_lsn(&mut server).await;
     let _ = server.send(&message(frontend::TERMINATE, b"")).await;

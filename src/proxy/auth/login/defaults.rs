@@ -53,13 +53,28 @@ const IGNORED_PREFIXES: [&str; 5] =
 /// The prefixes of common libraries that define their settings only at their first use, and would
 /// then warn about an empty value.
 const LATE_PREFIXES: [&str; 5] = ["hnsw.", "ivfflat.", "pg_trgm.", "plpgsql.", "postgis."];
-/// Maximum number of entries in [`FROM_FILES`], which is cleared when it is full.
-const FROM_FILES_MAX: usize = 1000;
+/// Maximum number of entries in [`FileValuesCache`], which is cleared when it is full.
+const FILE_VALUES_MAX: usize = 1000;
 
 /// Lists of values that a backend had from no default. Each begins with the time at which the
 /// configuration files were loaded, which tells servers and reloads apart. Asking for the sources
 /// at every login would add over a millisecond to it.
-static FROM_FILES: Mutex<BTreeSet<Vec<u8>>> = Mutex::new(BTreeSet::new());
+#[derive(Debug, Default)]
+pub(crate) struct FileValuesCache(Mutex<BTreeSet<Vec<u8>>>);
+
+impl FileValuesCache {
+    fn contains(&self, list: &[u8]) -> bool {
+        self.0.lock_unpoisoned().contains(list)
+    }
+
+    fn insert(&self, list: Vec<u8>) {
+        let mut lists = self.0.lock_unpoisoned();
+        if lists.len() >= FILE_VALUES_MAX {
+            lists.clear();
+        }
+        lists.insert(list);
+    }
+}
 
 /// Setting values by their names in lower case, both in the server's encoding.
 type Values<'a> = BTreeMap<Vec<u8>, &'a [u8]>;
@@ -125,12 +140,13 @@ impl LoginDefaults {
         server: &mut MessageStream,
         start: &StartupMessage,
         loaded_at: Option<&str>,
+        cache: &FileValuesCache,
     ) -> Result<(), LoginFailure> {
         let Some(stored) = &mut self.stored else { return Ok(()) };
         let (known, mut others) = (values(stored), values(&self.effective));
         others.retain(|name, _| !known.contains_key(name) && start.has_setting(name) != Some(true));
         let key = loaded_at.map(|time| [time.as_bytes(), encode(&others).as_slice()].concat());
-        if key.as_ref().is_some_and(|key| FROM_FILES.lock_unpoisoned().contains(key)) {
+        if key.as_ref().is_some_and(|key| cache.contains(key)) {
             return Ok(());
         }
         let Some(applied) = settings_from_catalog(server).await? else { return Ok(()) };
@@ -139,11 +155,7 @@ impl LoginDefaults {
             .retain(|name, value| applied.contains(name) || (name == b"role" && *value != b"none"));
         stored.extend(encode(&others));
         if let Some(key) = key.filter(|_| others.is_empty()) {
-            let mut from_files = FROM_FILES.lock_unpoisoned();
-            if from_files.len() >= FROM_FILES_MAX {
-                from_files.clear();
-            }
-            from_files.insert(key);
+            cache.insert(key);
         }
         Ok(())
     }
@@ -151,14 +163,15 @@ impl LoginDefaults {
     /// Encodes the stored defaults, and the values that differ from them because the catalog has
     /// changed since the login. Two backends with the same result have the same defaults.
     pub(crate) fn fingerprint(&self, start: &StartupMessage) -> Vec<u8> {
-        let (effective, mut fingerprint) = (values(&self.effective), Vec::new());
-        for (name, value) in values(self.stored.as_deref().unwrap_or_default()) {
-            let actual = effective.get(&name).copied().filter(|actual| {
-                !is_shown_as(&name, value, actual) && start.has_setting(&name) == Some(false)
+        let effective = values(&self.effective);
+        let mut applied = values(self.stored.as_deref().unwrap_or_default());
+        for (name, value) in &mut applied {
+            let actual = effective.get(name).copied().filter(|actual| {
+                !is_shown_as(name, value, actual) && start.has_setting(name) == Some(false)
             });
-            fingerprint.extend([name.as_slice(), b"=", actual.unwrap_or(value), b"\0"].concat());
+            *value = actual.unwrap_or(*value);
         }
-        fingerprint
+        encode(&applied)
     }
 
     /// Returns the settings to add to `start`, because the new connection `server`, which has got

@@ -8,7 +8,7 @@ use quorate_pgwire::error_response::ErrorResponse;
 use tokio::time::timeout;
 
 use super::defaults::DefaultsAccess;
-use super::{LoginDefaults, LoginFailure};
+use super::{FileValuesCache, LoginDefaults, LoginFailure};
 use crate::auth::local_catalog::{QueryError, simple_query, simple_query_into};
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -64,6 +64,7 @@ impl LoginIdentity {
     pub(super) async fn query(
         server: &mut MessageStream,
         start: &StartupMessage,
+        cache: &FileValuesCache,
     ) -> Result<Option<Self>, LoginFailure> {
         let ask = async {
             let mut rows = Vec::new();
@@ -86,7 +87,7 @@ impl LoginIdentity {
         let Some(effective) = text(row, 3) else { return Ok(None) };
         let mut defaults = LoginDefaults::parse(effective, text(row, 4));
         let loaded_at = rows.get(1).and_then(|row| text(row, 0));
-        defaults.add_removed(server, start, loaded_at).await?;
+        defaults.add_removed(server, start, loaded_at, cache).await?;
         Ok(Self::parse(row, defaults))
     }
 

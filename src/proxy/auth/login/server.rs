@@ -6,7 +6,9 @@ use quorate_pgwire::protocol::{authentication, backend, field, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::identity::{LoginIdentity, unidentified};
-use super::{AuthenticatedBackend, LoginFailure, auth_request_code, offers_mechanism};
+use super::{
+    AuthenticatedBackend, FileValuesCache, LoginFailure, auth_request_code, offers_mechanism,
+};
 use crate::auth::credentials::Credentials;
 use crate::auth::scram::{self, ScramClient, ScramKeys, ServerFirst};
 use crate::backend::server_role::{RoleParameters, ServerRole, detect_role};
@@ -20,6 +22,7 @@ pub(crate) async fn reauthenticate(
     mut server: MessageStream,
     start: &StartupMessage,
     keys: &Credentials,
+    cache: &FileValuesCache,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let auth_ok = log_in(&mut server, &LoginSecret::Keys(keys.clone())).await?;
     let mut authenticated = finish_startup(server, start, auth_ok, Some(keys.clone())).await?;
@@ -28,7 +31,7 @@ pub(crate) async fn reauthenticate(
     };
     // The keys alone do not show it: a new role may have the same verifier, or the server may trust
     // the proxy.
-    authenticated.identity = LoginIdentity::query(&mut authenticated.server, start).await?;
+    authenticated.identity = LoginIdentity::query(&mut authenticated.server, start, cache).await?;
     if authenticated.identity.as_ref().ok_or_else(|| unidentified("the query failed"))?.role != oid
     {
         return Err(LoginFailure::Refused(ErrorResponse {
