@@ -66,7 +66,7 @@ impl PgDatabase {
         let mut is_untouched = true;
         let is_in_backups =
             !duty.external || self.known_source().is_some_and(|s| s.config.uses_repository);
-        if is_in_backups && self.may_use_backups() && !self.has_partial_member_copy().await? {
+        if is_in_backups && self.may_use_backups(duty) && !self.has_partial_member_copy().await? {
             let started = Instant::now();
             let copied = self.copy_member(duty, progress.clone(), true).await;
             if copied.is_ok() || started.elapsed() > BACKUP_IDLE_TIMEOUT {
@@ -93,9 +93,14 @@ impl PgDatabase {
 
     /// Checks whether to clone from the backups before trying a member. The backups are skipped if
     /// they recently timed out, or if a recent clone from them already has to be replaced.
-    fn may_use_backups(&self) -> bool {
+    ///
+    /// They are also skipped until the primary accepts writes. It may be waiting for this standby,
+    /// which would first have to replay all WAL since the backup, and it has no load to be spared.
+    fn may_use_backups(&self, duty: &StandbyDuty) -> bool {
         let last = self.state.lock_unpoisoned().restored_from_backup_at;
-        self.settings.backups.is_some() && last.is_none_or(|at| at.elapsed() > BACKUP_COPY_BACKOFF)
+        duty.active
+            && self.settings.backups.is_some()
+            && last.is_none_or(|at| at.elapsed() > BACKUP_COPY_BACKOFF)
     }
 
     /// Checks for an interrupted clone of a member, whose files are newer than any backup's.
