@@ -224,6 +224,12 @@ impl Postgres {
         run(&self.bin, "pg_ctl", &["-D", path_str(&self.dir), "-m", "immediate", "-w", "stop"]);
     }
 
+    /// Returns the major version of PostgreSQL.
+    pub fn major(&self) -> u32 {
+        let text = std::fs::read_to_string(self.dir.join("PG_VERSION")).expect("read PG_VERSION");
+        text.trim().parse().expect("parse the number")
+    }
+
     /// Returns the server log.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self._root.path().join("log")).expect("read the server log")

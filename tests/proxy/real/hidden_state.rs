@@ -60,8 +60,10 @@ async fn state_from_code_that_no_scan_has_seen_is_not_lost() {
     let harmless = "CREATE OR REPLACE FUNCTION enter() RETURNS text LANGUAGE sql AS 'SELECT NULL'";
     let replace = ENTER.replace("CREATE", "CREATE OR REPLACE");
     let view = "CREATE VIEW v AS SELECT set_config('app.k', '1', false); GRANT ALL ON v TO app";
+    let primary = Postgres::primary();
     // PostgreSQL 13 and 14 keep only the dead index entries that follow a live one.
-    let pooled = PoolFixture::start("CREATE TABLE oldest ()", |_| {}).await;
+    let schema = if primary.major() < 15 { "CREATE TABLE oldest ()" } else { "" };
+    let pooled = PoolFixture::start_on(primary, schema, |_| {}).await;
     let _keeps_scans = pooled.client("SELECT").await;
     for (epoch, (create, change, remove)) in (1..).zip([
         (ENTER, "SELECT enter()", "DROP FUNCTION enter"),
@@ -280,12 +282,15 @@ async fn assert_a_seed_from_table_data_pins(primary: Postgres) -> Postgres {
         CREATE FUNCTION replay() RETURNS void LANGUAGE plpgsql AS \
           'BEGIN EXECUTE (SELECT line FROM script); END'";
     let pooled = PoolFixture::start_on(primary, schema, |_| {}).await;
+    // PostgreSQL 16 and later reject RESET seed.
+    let unseeded =
+        if pooled.primary.major() < 16 { "RESET seed; SELECT random()" } else { "SELECT random()" };
     let mut clients = Vec::new();
     for (line, is_seed) in [
         ("SELECT setseed(0.5)", true),
         ("SET LOCAL seed = 0.5", true),
         ("SELECT set_config('seed', '0.5', true)", true),
-        ("SELECT random()", false),
+        (unseeded, false),
     ] {
         pooled.administer(&format!("UPDATE script SET line = $${line}$$")).await;
         let (reference, client) = (direct(&pooled).await, pooled.client("SELECT replay()").await);

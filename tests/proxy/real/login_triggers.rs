@@ -7,7 +7,7 @@ use crate::settings::{run, switch_over};
 /// Returns a pool whose connection is older than the trigger, or `None` before PostgreSQL 17.
 async fn with_trigger(body: &str) -> Option<PoolFixture> {
     let pooled = PoolFixture::start("", |_| {}).await;
-    (value_or_sqlstate(&pooled.admin, "SHOW event_triggers").await == "on").then_some(())?;
+    (pooled.primary.major() >= 17).then_some(())?;
     pooled.interpose().await;
     let create = format!(
         "CREATE FUNCTION on_login() RETURNS event_trigger LANGUAGE plpgsql AS $$BEGIN {body}; END$$; \

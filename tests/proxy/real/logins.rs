@@ -234,7 +234,6 @@ struct Fixture {
     admin: Client,
     certificate: TestCertificate,
     direct: SocketAddr,
-    major: String,
 }
 
 /// A proxy and all its ports.
@@ -252,17 +251,24 @@ impl Fixture {
             admin.batch_execute(statement).await.expect(statement);
         }
         let direct = ([127, 0, 0, 1], postgres.port).into();
-        let major = query_value(&admin, "SELECT left(current_setting('server_version'), 2)").await;
-        let fixture = Self { postgres, admin, certificate, direct, major };
+        let fixture = Self { postgres, admin, certificate, direct };
         fixture.set_rules("host all all all scram-sha-256").await;
         fixture
     }
 
-    /// Logs in. The proxy words its refusals like PostgreSQL 14, so with 13 only the code is kept.
+    /// Logs in. The proxy words its refusals like PostgreSQL 14, so those of 13 are reworded.
     async fn outcome(&self, login: &Login<'_>, to: SocketAddr) -> Result<(), Error> {
-        let comparable =
-            |(code, message)| (code, if self.major == "13" { String::new() } else { message });
-        login.result(to).await.map_err(comparable)
+        let result = login.result(to).await;
+        if to != self.direct || self.postgres.major() >= 14 {
+            return result;
+        }
+        result.map_err(|(code, text)| {
+            (
+                code,
+                text.replace(", SSL off", ", no encryption")
+                    .replace(", SSL on", ", SSL encryption"),
+            )
+        })
     }
 
     async fn write_rules(&self, rules: &str) {

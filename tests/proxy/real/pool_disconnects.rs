@@ -125,7 +125,7 @@ async fn the_error_of_a_backend_that_exited_while_free_reaches_no_client() {
         settings.server_encryption = ServerEncryption::Disable;
     })
     .await;
-    if query_value(&pooled.admin, "SHOW server_version_num").await.as_str() < "14" {
+    if pooled.primary.major() < 14 {
         return;
     }
     // They are on different threads.

@@ -134,7 +134,7 @@ async fn standby_authorizes_logins_only_while_caught_up() {
 async fn a_login_trigger_does_not_lock_out_the_catalog_session() {
     let primary = Postgres::primary();
     let admin = primary.superuser().await;
-    if query_value(&admin, "SHOW server_version_num").await.as_str() < "17" {
+    if primary.major() < 17 {
         quorate_testkit::skip_version!("login triggers need PostgreSQL 17");
     }
     let sql = "CREATE FUNCTION f() RETURNS event_trigger LANGUAGE plpgsql AS \

@@ -108,8 +108,7 @@ async fn client_that_cannot_be_pooled_without_the_local_member_tries_the_next_ho
     assert_eq!(LOGIN.result(first).await.expect_err("the limit applies").0, "57P03");
     let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{second} sslmode=disable", first.port());
     // libpq continues after this error since version 14.
-    let is_recent = "SELECT current_setting('server_version_num')::int >= 140000";
-    if psql(second, "", is_recent).expect("log in") == "t" {
+    if fixture.postgres.major() >= 14 {
         assert_eq!(psql(second, &hosts, r"\echo :PORT"), Ok(second.to_string()));
     }
 }
