@@ -336,6 +336,7 @@ async fn measure_seal_and_promotion() {
         promotions.push(started.elapsed());
         b.become_role(ReplicationRole::Primary { epoch: Epoch(epoch), read_only: false }).await;
         b.session.create_slot(&a.name.slot_name(), true).await.unwrap();
+        b.session.query("ALTER ROLE ALL SET jit_dump_bitcode = on").await.unwrap();
         b.session.checkpoint(TEST_TIMEOUT).await.unwrap();
         // The old primary is ahead by its shutdown checkpoint and must be rewound.
         let job = rewind::RewindJob {
@@ -351,6 +352,9 @@ async fn measure_seal_and_promotion() {
         };
         let outcome = rewind::rewind(&env.binaries, &env.user, &a.layout, &job).await.unwrap();
         assert!(matches!(outcome, PgRewindOutcome::Rewound { .. }), "{outcome:?}");
+        let mut files = std::fs::read_dir(&b.layout.pgdata).unwrap().flatten();
+        let bitcode = files.find(|file| file.path().extension().is_some_and(|e| e == "bc"));
+        assert!(bitcode.is_none(), "the source compiled a query of pg_rewind: {bitcode:?}");
         a.start(a.role_following(&b, epoch)).await;
         std::mem::swap(&mut a, &mut b);
     }
