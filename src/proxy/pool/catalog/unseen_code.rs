@@ -3,7 +3,8 @@
 //! Each version of an object adds entries to the indexes of `pg_depend`, where they stay until
 //! `VACUUM`. A census counts them with bitmap scans, which include the entries of dead rows. More new
 //! entries than new rows mean that a version has come and gone. Before PostgreSQL 15, creating an
-//! object removes the dead entries that precede its schema's first live one.
+//! object removes the dead entries that precede the first live one of its schema, and of each
+//! function that it uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
