@@ -294,7 +294,9 @@ async fn run_pg_rewind(
     stop: &watch::Receiver<()>,
 ) -> Result<Output, Error> {
     // Version 13 creates a temporary table, and a new primary is read-only until its barrier.
-    let options = format!("{} -c default_transaction_read_only=off", conf::member_options());
+    // JIT compilation of the query that lists the source's files takes far longer than the query.
+    let options =
+        format!("{} -c default_transaction_read_only=off -c jit=off", conf::member_options());
     let options = conf::conninfo([("options", options.as_str())]);
     let command = |source: &SourceServer| {
         Command::new(&binaries.program("pg_rewind"), user, job.timeout)
