@@ -214,38 +214,58 @@ async fn the_commit_of_a_write_without_rows_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_stays_unknown_if_stored_code_may_have_notified() {
+    let views = "CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a; \
+        CREATE FUNCTION hold() RETURNS int LANGUAGE sql AS \
+          'DECLARE c CURSOR WITH HOLD FOR SELECT pg_advisory_xact_lock(1); SELECT 1'; \
+        CREATE VIEW held AS SELECT hold(); \
+        CREATE FUNCTION tidy() RETURNS int LANGUAGE sql AS 'DROP TABLE IF EXISTS scratch; SELECT 1'; \
+        CREATE VIEW tidied AS SELECT tidy()";
+    // An event trigger takes a superuser. A commit runs the query of a held cursor.
+    let by_admin = "CREATE FUNCTION e() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY news; END'; \
+        CREATE EVENT TRIGGER e ON ddl_command_end EXECUTE FUNCTION e(); SELECT pg_advisory_lock(1)";
     let trigger = "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY news; RETURN NULL; END'; \
-        CREATE TRIGGER f AFTER DELETE ON t EXECUTE FUNCTION f()";
-    let schema = format!(
-        "{trigger}; {DYNAMIC}; CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a; \
-         CREATE FUNCTION purge() RETURNS int LANGUAGE sql AS 'DELETE FROM t WHERE false RETURNING k'; \
-         CREATE VIEW purged AS SELECT purge()"
-    );
+        CREATE TRIGGER f AFTER DELETE ON t EXECUTE FUNCTION f(); \
+        CREATE FUNCTION purge() RETURNS int LANGUAGE sql AS 'DELETE FROM t WHERE false RETURNING k'; \
+        CREATE VIEW purged AS SELECT purge()";
+    let default =
+        "CREATE TABLE d (k int UNIQUE, a tsvector DEFAULT dynamic(1)); INSERT INTO d VALUES (1)";
     let delete = "Q BEGIN; DELETE FROM t WHERE false";
-    let unchanged = [
-        delete,
+    let reads = [
         "Q BEGIN; TABLE v",
         "Q BEGIN; TABLE dynamic_view",
-        "Q BEGIN; TABLE purged",
+        "Q BEGIN; TABLE held",
+        "Q BEGIN; TABLE tidied",
         "Q BEGIN; SELECT n.dynamic FROM unnest('{1}'::int[]) n",
         "Q BEGIN; SELECT ('TABLE dynamic_view'::text).ts_stat",
-        "Q BEGIN; TABLE U&\"\\0076\"",
-        "P :BEGIN|B|E|B earlier|E|S",
+        r#"Q BEGIN; TABLE U&"\0076""#,
+        "P :BEGIN|B|E|B parsed|E|S",
+        "P :BEGIN|B|E|B prepared|E|S",
     ];
     let mut failed = Vec::new();
-    for (setups, before_reply) in [(&unchanged[..], ""), (&[delete], "DROP TRIGGER f ON t")] {
-        let failover = Failover::start(true, &schema).await;
+    for (schema, setups, before_reply) in [
+        ("", &reads[..], ""),
+        (trigger, &[delete, "Q BEGIN; TABLE purged"], ""),
+        (trigger, &[delete], "DROP TRIGGER f ON t"),
+        (default, &["Q BEGIN; INSERT INTO d VALUES (1) ON CONFLICT DO NOTHING"], "DROP TABLE d"),
+    ] {
+        let failover = Failover::start(true, &format!("{views}; {DYNAMIC}; {schema}")).await;
+        failover.admin.batch_execute(by_admin).await.expect(by_admin);
+        let mut notifiers = Vec::new();
+        for setup in setups {
+            let mut notifier = RawClient::after(failover.proxy.rw, "P parsed:TABLE v|S").await;
+            notifier.run("Q PREPARE prepared AS TABLE v").await;
+            notifiers.push((notifier, *setup));
+        }
+        // Otherwise PREPARE alone would leave the outcome unknown.
+        failover.capture().await;
         failover.stall_commits().await;
         // The next commits that notify wait for this one.
         let mut first = RawClient::connect(failover.proxy.rw).await;
         first.start("Q NOTIFY news; INSERT INTO t VALUES (1)").await;
         failover.until_standby_has(1).await;
-        let mut notifiers = Vec::new();
-        for setup in setups {
-            let mut notifier = RawClient::after(failover.proxy.rw, "P earlier:TABLE v|S").await;
+        for (notifier, setup) in &mut notifiers {
             assert!(notifier.run(setup).await.ends_with("C<T>"), "{setup}");
             notifier.start("Q COMMIT").await;
-            notifiers.push((notifier, setup));
         }
         until_backends(&failover.admin, notifiers.len(), "wait_event_type = 'Lock'").await;
         failover.promote().await.batch_execute(before_reply).await.expect(before_reply);

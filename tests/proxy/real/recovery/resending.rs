@@ -102,7 +102,7 @@ async fn a_statement_in_one_string_with_begin_is_checked() {
         ("Q", "Q BEGIN; TABLE claims", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT (0::oid).lo_create", "[40001]<E>"),
         ("Q", "Q BEGIN; TABLE t; DELETE FROM t", "[40001]<E>"),
-        ("Q", "Q BEGIN; SELECT k AS isbn FROM t", "CTC<T>"),
+        ("Q", "Q BEGIN; SELECT k AS isbn, k AS timezone, k AS current_query FROM t", "CTC<T>"),
         ("Q", "Q BEGIN; SELECT every(k) FROM t", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT replace(1::positive::text, '1', '2')", "CTDC<T>"),
     ];
