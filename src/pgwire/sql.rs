@@ -81,6 +81,13 @@ impl<'a> Token<'a> {
     }
 }
 
+/// Checks for an identifier with Unicode escapes, which [`Token::name`] does not decode.
+pub fn has_escaped_name(tokens: &[Token<'_>]) -> bool {
+    tokens
+        .windows(3)
+        .any(|at| at[0].is("u") && at[1].is("&") && at[2].kind == TokenKind::QuotedName)
+}
+
 fn unescape_quotes(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
     if !text.contains(&quote) {
         return Cow::Borrowed(text);

@@ -28,7 +28,6 @@ use std::io;
 use std::sync::Mutex;
 
 use quorate_types::lock::MutexExt;
-use tokio::time::Instant;
 
 use crate::frontend::startup::StartupMessage;
 use crate::routing::read_consistency::ReadWatermark;
@@ -47,7 +46,9 @@ pub(crate) use listeners::{
     DeliveryMark, ListenerEpochs, ListenerHold, ListenerState, NOTIFICATION_GAP,
 };
 pub(crate) use lost_server::{LostServer, survives_promotion};
-pub(crate) use request::{REQUEST_BYTES_MAX, RequestEffect, RequestLog, StatementTexts};
+pub(crate) use request::{
+    IDLE_BYTES_MAX, REQUEST_BYTES_MAX, RequestEffect, RequestLog, StatementTexts,
+};
 
 /// The result of recovering an interrupted request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -47,8 +47,8 @@ pub(crate) struct CodeVersion {
 }
 
 impl CodeVersion {
-    /// Returns a `FROM` item with a hash of the existing objects. It has the triggers that can notify in a
-    /// transaction without an ID.
+    /// Returns a `FROM` item with a hash of the existing objects. It includes those that can notify
+    /// in a write without a transaction ID.
     pub(crate) fn source() -> String {
         format!(
             "(
@@ -60,7 +60,9 @@ SELECT concat(count(*), '/', sum(hashtextextended(concat(id, '/', version), 0)))
   UNION ALL SELECT oid, xmin FROM pg_constraint WHERE contypid > 0
   UNION ALL SELECT oid, xmin FROM pg_policy
   UNION ALL SELECT oid, xmin FROM pg_trigger WHERE {FIRES_WITHOUT_ROW}
-  UNION ALL SELECT inhrelid, i.xmin FROM pg_inherits i JOIN pg_foreign_table ON ftrelid = inhrelid
+  UNION ALL SELECT objid, xmin FROM pg_depend
+    WHERE refclassid = 'pg_proc'::regclass AND refobjid >= 16384 AND classid <> 'pg_trigger'::regclass
+  UNION ALL SELECT inhrelid, xmin FROM pg_inherits WHERE EXISTS (SELECT FROM pg_foreign_table)
   UNION ALL SELECT oid, xmin FROM pg_class WHERE oid >= 16384 AND (relkind IN ('v', 'f')
     OR oid IN (SELECT polrelid FROM pg_policy))
 ) object(id, version)) code(hash)"

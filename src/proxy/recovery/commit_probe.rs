@@ -60,7 +60,7 @@ pub(crate) enum CommitProgress {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SentCommit {
     pub(super) xid: Option<u64>,
-    /// The identifiers in the statements of a transaction without an ID, if they are known.
+    /// The identifiers in the transaction's statements. [`CommitProbe::interrupt`] adds them.
     pub(super) names: Option<BTreeSet<Vec<u8>>>,
     pub(super) began: Option<Instant>,
     /// The replies that the client lacks if the commit succeeds.
@@ -207,19 +207,7 @@ impl CommitProbe {
         is_whole: bool,
         statements: &impl StatementTexts,
     ) {
-        let (first, rest) = split_cstring(body);
-        match tag {
-            frontend::QUERY => self.names.add(is_whole.then_some(first)),
-            frontend::PARSE => self.names.add(is_whole.then(|| split_cstring(rest).0)),
-            frontend::BIND => {
-                let text = statements.text(split_cstring(rest).0);
-                // Otherwise it was added with its Parse.
-                if text.is_some() || self.batch.parsed.is_none() {
-                    self.names.add(text);
-                }
-            }
-            _ => {}
-        }
+        self.names.sent((tag, body), is_whole, statements);
         let batch = &mut self.batch;
         let is_tracked = match batch.phase {
             Phase::Watching => batch.watch(tag, body, statements),
@@ -348,8 +336,7 @@ impl CommitProbe {
         (self.held, self.splits_message) = (Vec::new(), false);
         match std::mem::take(&mut self.batch) {
             Batch { is_sent: true, commit: Some(commit), .. } => {
-                let names = commit.xid.map_or_else(|| self.names.all(), |_| None);
-                CommitProgress::Sent(SentCommit { names, ..commit })
+                CommitProgress::Sent(SentCommit { names: self.names.all(), ..commit })
             }
             Batch {
                 in_block: false,

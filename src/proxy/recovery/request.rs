@@ -16,7 +16,7 @@ use crate::sql::statement_kind::StatementKind;
 /// Maximum size of a request that can be sent again.
 pub(crate) const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of the buffer that an idle session keeps.
-pub(super) const IDLE_BYTES_MAX: usize = 512;
+pub(crate) const IDLE_BYTES_MAX: usize = 512;
 
 /// A session's prepared statements.
 pub(crate) trait StatementTexts {

@@ -18,10 +18,6 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
   -- C code can do anything through hooks too. Extensions leave many of these volatile by default.
   SELECT id FROM implicit WHERE is_own
     AND (SELECT prolang IN (12, 13) OR provolatile <> 'v' AND oid IN (SELECT id FROM known) FROM pg_proc WHERE oid = id)
-), expressions(relation, tree) AS NOT MATERIALIZED (
-  SELECT ev_class, ev_action::text FROM pg_rewrite
-    WHERE ev_type = '1' AND oid >= 16384 AND (SELECT relkind = 'v' FROM pg_class WHERE oid = ev_class)
-  UNION ALL SELECT polrelid, polqual::text FROM pg_policy
 ), reached(kind, id, source, is_own) AS (
   SELECT 'tree' COLLATE "C", 0::oid, conbin::text COLLATE "C",
     ('pg_type'::regclass::oid, contypid) IN (SELECT class, id FROM members) FROM pg_constraint WHERE contypid > 0
@@ -39,14 +35,17 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
     UNION ALL SELECT 'relid', oid, '' FROM pg_class WHERE r.kind = 'name' AND relname = r.source::name
     UNION ALL SELECT 'funcid', oid, '' FROM pg_proc WHERE r.kind = 'name' AND proname = r.source::name
       AND prorettype <> 'trigger'::regtype AND 'internal'::regtype <> ALL (proargtypes)
-    UNION ALL SELECT 'tree', 0, tree FROM expressions WHERE r.kind = 'relid' AND relation = r.id
+    UNION ALL SELECT 'tree', 0, ev_action::text FROM pg_rewrite WHERE r.kind = 'relid' AND ev_class = r.id
+      AND ev_type = '1' AND oid >= 16384 AND (SELECT relkind = 'v' FROM pg_class WHERE oid = ev_class)
+    UNION ALL SELECT 'tree', 0, polqual::text FROM pg_policy WHERE r.kind = 'relid' AND polrelid = r.id
     -- The planner may scan all of pg_inherits, which must not happen for each partition.
     UNION ALL SELECT 'relid', inhrelid, '' FROM pg_inherits
       WHERE r.kind = 'relid' AND (SELECT relhassubclass FROM pg_class WHERE oid = r.id) AND inhparent = r.id
     UNION ALL SELECT 'volatile', 0, '' FROM pg_foreign_table WHERE r.kind = 'relid' AND ftrelid = r.id
     UNION ALL SELECT part.* FROM pg_proc p JOIN pg_language l ON l.oid = prolang, LATERAL (
       SELECT 'volatile', 0::oid, '' WHERE provolatile = 'v' AND NOT (p.oid < 16384
-        AND proname IN ('clock_timestamp', 'gen_random_uuid', 'pg_is_in_recovery', 'pg_sleep', 'random', 'timeofday'))
+        AND proname IN ('clock_timestamp', 'current_query', 'gen_random_uuid', 'pg_is_in_recovery', 'pg_sleep', 'random',
+          'timeofday', 'timezone', 'uuidv4', 'uuidv7'))
       UNION ALL SELECT 'notifies', 0, '' WHERE prosrc = 'pg_notify'
       -- These run a query that a value describes.
       UNION ALL SELECT 'unreadable', 0, '' WHERE p.oid < 16384 AND proname ~ '_to_xml|^ts_(rewrite|stat)$'
@@ -63,6 +62,11 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
           WHERE lanname IN ('sql', 'plpgsql')
         -- PostgreSQL rejects writes and DO in a function that is not volatile, unless it inlines it.
         UNION ALL SELECT 'volatile', 0, '' WHERE lanname = 'sql' AND prosrc ~* '\m(delete|insert|merge|update)\M'
+        -- DDL that finds nothing to do gets no transaction ID.
+        UNION ALL SELECT 'funcid', evtfoid, '' FROM pg_event_trigger
+          WHERE provolatile = 'v' AND prosrc ~* '\m(alter|comment|create|drop|grant|refresh|reindex|revoke|security)\M'
+        -- The query of a held cursor runs during the commit.
+        UNION ALL SELECT 'notifies', 0, '' WHERE lanname = 'sql' AND prosrc ~* '\mdeclare\M.*\mhold\M'
         UNION ALL SELECT 'unreadable', 0, '' WHERE lanname NOT IN ('internal', 'sql', 'plpgsql') AND NOT (r.is_own AND lanname = 'c')
           OR prosrc ~* '\mexecute\M' OR provolatile = 'v' AND prosrc ~* '\mdo\M(?!\s+(nothing|update)\M)'
           -- In other encodings, the locale may change the case of a name.

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use quorate_pgwire::sql::{TokenKind, valid_tokenizations};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::sql::{has_escaped_name, split_cstring, valid_tokenizations};
 
-use super::request::{IDLE_BYTES_MAX, REQUEST_BYTES_MAX};
+use super::{IDLE_BYTES_MAX, REQUEST_BYTES_MAX, StatementTexts};
 
 /// Up to this size, statements are only copied, because their names are seldom needed.
 const TEXT_BYTES_MAX: usize = 16 * 1024;
@@ -18,17 +19,42 @@ pub(super) struct TransactionNames {
     texts: Vec<u8>,
     names: BTreeSet<Vec<u8>>,
     is_incomplete: bool,
+    /// The name in the batch's latest Parse. The session may not know that statement yet.
+    parsed: Option<Vec<u8>>,
 }
 
 impl TransactionNames {
     pub(super) fn clear(&mut self) {
         self.texts.clear();
         self.texts.shrink_to(IDLE_BYTES_MAX);
-        (self.names, self.is_incomplete) = (BTreeSet::new(), false);
+        (self.names, self.is_incomplete, self.parsed) = (BTreeSet::new(), false, None);
+    }
+
+    /// Records a client's message, of which `body` may be only the start.
+    pub(super) fn sent(
+        &mut self,
+        (tag, body): (u8, &[u8]),
+        is_whole: bool,
+        statements: &impl StatementTexts,
+    ) {
+        let (first, rest) = split_cstring(body);
+        let second = || split_cstring(rest).0;
+        match tag {
+            frontend::QUERY => self.add(is_whole.then_some(first)),
+            frontend::PARSE => {
+                self.add(is_whole.then(second));
+                self.parsed = Some(first.to_vec());
+            }
+            frontend::BIND if self.parsed.as_deref() != Some(second()) => {
+                self.add(statements.text(second()));
+            }
+            frontend::SYNC => self.parsed = None,
+            _ => {}
+        }
     }
 
     /// Adds a statement. `None` if its text is unknown.
-    pub(super) fn add(&mut self, text: Option<&[u8]>) {
+    fn add(&mut self, text: Option<&[u8]>) {
         match text.filter(|text| text.len() <= REQUEST_BYTES_MAX) {
             Some(_) if self.is_incomplete => {}
             // A batch of writes repeats one statement.
@@ -52,9 +78,7 @@ impl TransactionNames {
 
     fn add_names(&mut self, text: &[u8]) {
         for tokens in valid_tokenizations(text) {
-            // A name with Unicode escapes could be any name.
-            let mut pairs = tokens.windows(2);
-            self.is_incomplete |= pairs.any(|p| p[0].is("&") && p[1].kind == TokenKind::QuotedName);
+            self.is_incomplete |= has_escaped_name(&tokens);
             for name in tokens.iter().filter_map(|token| token.name()) {
                 self.is_incomplete |= self.names.len() >= NAMES_MAX;
                 if !self.is_incomplete && !self.names.contains(&*name) {
@@ -68,6 +92,8 @@ impl TransactionNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message_stream::messages;
+    use crate::recovery::request::tests::encode;
 
     fn names(texts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Option<String> {
         let mut names = TransactionNames::default();
@@ -81,6 +107,19 @@ mod tests {
         let texts = ["SELECT 'a".to_owned(), "TABLE first".to_owned()].into_iter().chain(lookups);
         let texts = texts.chain(["SELECT 'b', t.\"Last\"".to_owned()]);
         assert_eq!(names(texts).as_deref(), Some("Last first select t table"));
+    }
+
+    #[test]
+    fn a_bind_runs_the_old_statement_unless_its_batch_has_replaced_it() {
+        for (script, runs_old) in [("P TABLE new|B|E|S", false), ("P TABLE new|S|B|E|S", true)] {
+            let mut names = TransactionNames::default();
+            messages(&encode(script)).for_each(|message| names.sent(message, true, &"TABLE old"));
+            assert_eq!(
+                names.all().map(|all| all.contains(&b"old"[..])),
+                Some(runs_old),
+                "{script}"
+            );
+        }
     }
 
     #[test]

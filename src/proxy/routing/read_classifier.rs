@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use quorate_pgwire::sql::{Token, TokenKind, is_relative_time, valid_tokenizations};
+use quorate_pgwire::sql::{Token, has_escaped_name, is_relative_time, valid_tokenizations};
 
 use crate::sql::statement_effects::StatementEffect;
 
@@ -77,11 +77,11 @@ pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Re
         return ReadClass::PrimaryOnly;
     }
     let effect = StatementEffect::from_text(text);
-    if effect.changes_session || effect.commits {
+    if effect.changes_session || effect.commits || has_escaped_name(statement) {
         return ReadClass::PrimaryOnly;
     }
     let (mut is_timed, mut introspects) = (false, false);
-    for (i, token) in statement.iter().enumerate() {
+    for token in statement {
         // A literal such as `'now'` is evaluated at Parse, so the statement has to stay on one
         // connection.
         if token.string().is_some_and(|string| is_relative_time(&string)) {
@@ -89,12 +89,9 @@ pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Re
         }
         let Some(name) = token.name() else { continue };
         let is_among = |words: &[&str]| words.iter().any(|word| word.as_bytes() == &*name);
-        // A name with Unicode escapes could be any name.
-        let is_escaped = token.kind == TokenKind::QuotedName && statement[i - 1].is("&");
         if is_among(INTROSPECTION_FUNCTIONS) {
             introspects = true;
         } else if token.is_any(WRITE_KEYWORDS)
-            || is_escaped
             || (name.starts_with(b"pg_") && *name != *b"pg_catalog")
             || *name == *b"information_schema"
         {

@@ -10,11 +10,9 @@ use quorate_pgwire::sql::{split_cstring, truncate_name};
 
 use crate::backend::own_query::OwnQuery;
 use crate::message_stream::messages;
-use crate::recovery::{REQUEST_BYTES_MAX, StatementTexts};
+use crate::recovery::{IDLE_BYTES_MAX, REQUEST_BYTES_MAX, StatementTexts};
 use crate::session::described_types::DescribedTypes;
 
-/// Maximum size of a buffer that is kept for reuse.
-const IDLE_BYTES_MAX: usize = 512;
 /// A query, and its command tag. It is tracked here because psycopg sends it after each rollback.
 pub(super) const DEALLOCATE_ALL: &[u8] = b"DEALLOCATE ALL\0";
 
