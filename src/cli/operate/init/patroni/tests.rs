@@ -79,6 +79,16 @@ fn absent_keys_have_patronis_defaults() {
 }
 
 #[test]
+fn the_quorum_does_not_depend_on_the_number_of_new_nodes() {
+    let config = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
+    // Two members have another default than Patroni's three.
+    let flags = ["--node=db1-example=10.0.1.1", "--node=db2=10.0.1.2"].map(str::to_owned);
+    let (_, [first, _]) = init_with(&config, "/data", &flags).unwrap();
+    let spec = first.clusters.values().next().unwrap();
+    assert_eq!((spec.bootstrap_members.len(), spec.write_quorum_min), (2, 1));
+}
+
+#[test]
 fn guesses_and_weaker_durability_are_refused() {
     for (config, data_dir, expected) in [
         (json!({"synchronous_mode": true, "synchronous_node_count": 3}), "/data", "node_count"),
