@@ -307,7 +307,10 @@ impl PatroniCluster {
             }
         }
         self.options = quorate_config::spec_to_document(&spec);
-        self.options.retain(|key, value| defaults.get(key) != Some(value));
+        // The defaults of these depend on the number of members, which `--node` can change.
+        let is_explicit =
+            |key: &str| matches!(key, "synchronous" | "write_quorum" | "write_quorum_min");
+        self.options.retain(|key, value| is_explicit(key) || defaults.get(key) != Some(value));
         Ok(())
     }
 
