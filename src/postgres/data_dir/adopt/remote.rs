@@ -128,8 +128,8 @@ pub async fn read(session: &Arc<SourceSession>) -> Result<AdoptedConfig, connect
     config.check_passwordless_rules();
     config.source.write_quorum_min = config.source.write_quorum;
     // The modes of the other host's directories are unknown, except for the usual ones.
-    let is_usual =
-        |dir: &str| ["/tmp", "/run/postgresql", "/var/run/postgresql"].contains(&dir.trim());
+    let usual = ["/tmp", "/run/postgresql", "/var/run/postgresql"].map(Path::new);
+    let is_usual = |dir: &str| usual.contains(&Path::new(dir.trim().trim_matches('"')));
     config.had_private_sockets |=
         values.get("unix_socket_directories").is_some_and(|dirs| !dirs.split(',').any(is_usual));
     for (name, value) in values {
