@@ -790,6 +790,10 @@ def source_failover():
     until("other rules are refused", lambda: "make the files equal" in attempt("n1", f"{follow} --dry-run")[1], 30)
     run("pg2", f"sed -i 1d {CONFIG}/rules; {PG_CTL} reload")
     until("the rules are equal", lambda: attempt("n1", f"{follow} --dry-run")[0])
+    run("pg2", f"echo work_mem = 8MB >>{CONFIG}/postgresql.conf; {PG_CTL} reload")
+    until("other values are listed", lambda: "values of work_mem," in attempt("n1", f"{follow} --dry-run")[1], 30)
+    run("pg2", f"sed -i '$d' {CONFIG}/postgresql.conf; {PG_CTL} reload")
+    until("the files are loaded", lambda: attempt("n1", f"{follow} --dry-run")[0])
     run("n1", follow)
 
     def await_status(text):
