@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::import::{
-    access_difference, weakened_from_cluster, weakened_settings,
+    access_difference, differing_parameters, weakened_from_cluster, weakened_settings,
 };
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
@@ -269,6 +269,12 @@ impl Setup {
             preview
                 .problems
                 .extend(difference.map(|text| format!("{address}: {text}; make the files equal")));
+            let names = differing_parameters(&data, &standby).join(", ");
+            if !names.is_empty() {
+                preview.warnings.push(format!(
+                    "{address} has other values of {names}, and all members get the primary's"
+                ));
+            }
             let successor = side.status.members.iter().find(|m| m.address == address.to_string());
             let delay_ms = successor.map(|m| m.tags.as_ref().map_or(0, |tags| tags.delay_ms));
             if standby.source.delays_replay && delay_ms == Some(0) {
