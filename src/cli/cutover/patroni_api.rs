@@ -1,5 +1,8 @@
 //! A client of Patroni's REST API.
 
+#[cfg(test)]
+mod tests;
+
 use std::path::Path;
 use std::time::Duration;
 
