@@ -1,14 +1,14 @@
-//! TLS settings for connections to PostgreSQL whose peer is authenticated after the handshake.
+//! TLS settings for clients that verify the server in their own way.
 
 use std::sync::Arc;
 
-use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, SignatureScheme};
 
 /// Returns the TLS crypto provider. Post-quantum key exchange would need another library, which
 /// takes minutes to compile.
@@ -27,32 +27,66 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 /// # Errors
 /// The TLS library supports no safe protocol version.
 pub fn unverified_tls_config() -> Result<ClientConfig, rustls::Error> {
-    let provider = crypto_provider();
-    let verifier = Arc::new(NoVerifier(provider.signature_verification_algorithms));
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
+    let mut config = tls_config_builder(|_, _, _| Ok(()))?.with_no_client_auth();
     // Every connection does a full handshake, because channel binding data is valid for one
     // connection only.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// Accepts every certificate. The server's identity is checked later.
-#[derive(Debug)]
-struct NoVerifier(WebPkiSupportedAlgorithms);
+/// Begins a TLS configuration in which `check` accepts or rejects the server's certificate. The
+/// server must still prove that it has the certificate's key.
+///
+/// # Errors
+/// The TLS library supports no safe protocol version.
+pub fn tls_config_builder<F>(
+    check: F,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error>
+where
+    F: Fn(ServerChain<'_>, &ServerName<'_>, UnixTime) -> Result<(), rustls::Error>
+        + Send
+        + Sync
+        + 'static,
+{
+    let provider = crypto_provider();
+    let verifier = CustomVerifier { algorithms: provider.signature_verification_algorithms, check };
+    Ok(ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier)))
+}
 
-impl ServerCertVerifier for NoVerifier {
+/// The certificates that a server has sent.
+#[derive(Debug, Clone, Copy)]
+pub struct ServerChain<'a> {
+    pub end_entity: &'a CertificateDer<'a>,
+    pub intermediates: &'a [CertificateDer<'a>],
+}
+
+struct CustomVerifier<F> {
+    algorithms: WebPkiSupportedAlgorithms,
+    check: F,
+}
+
+impl<F> std::fmt::Debug for CustomVerifier<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("CustomVerifier")
+    }
+}
+
+impl<F> ServerCertVerifier for CustomVerifier<F>
+where
+    F: Fn(ServerChain<'_>, &ServerName<'_>, UnixTime) -> Result<(), rustls::Error> + Send + Sync,
+{
     fn verify_server_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
         _: &[u8],
-        _: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        (self.check)(ServerChain { end_entity, intermediates }, name, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -62,7 +96,7 @@ impl ServerCertVerifier for NoVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -71,10 +105,10 @@ impl ServerCertVerifier for NoVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }

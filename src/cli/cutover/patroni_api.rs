@@ -6,13 +6,21 @@ mod tests;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_host::fs;
-use reqwest::{Certificate, Client, Identity, Method, Url};
+use quorate_pgwire::tls::{crypto_provider, tls_config_builder};
+use reqwest::{Client, Identity, Method, Url};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::config::file;
 use crate::failure::Failure;
+use crate::render::output;
 
 /// Name of the file with the [`ApiCredentials`], beside `hanode.toml`.
 pub(crate) const CREDENTIALS_FILE: &str = "patroni-api.json";
@@ -20,8 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 pub(super) const ACCESS_HINT: &str = "\
-Patroni must run there, and restapi.allowlist must admit this host; give its password and ctl.cacert \
-in the file of --patroni-config";
+Patroni must run there, and restapi.allowlist must admit this host; the file of --patroni-config \
+needs its password, and for HTTPS a ctl.cacert with the CA or with every member's certificate";
 
 /// The password and the certificates that `patronictl` would use.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -31,6 +39,9 @@ pub(crate) struct ApiCredentials {
     authority: Option<String>,
     /// The client's certificate and key in PEM format.
     identity: Option<String>,
+    /// `ctl.insecure`.
+    #[serde(default)]
+    is_insecure: bool,
 }
 
 impl std::fmt::Debug for ApiCredentials {
@@ -58,6 +69,8 @@ impl ApiCredentials {
             login: login(&file["ctl"]).or_else(|| login(&file["restapi"])),
             authority: read("/ctl/cacert").or_else(|| read("/restapi/cafile")).transpose()?,
             identity: read("/ctl/certfile").transpose()?.map(|chain| format!("{chain}\n{key}")),
+            is_insecure: text(&file["ctl"]["insecure"]).and_then(|word| parse_bool(&word))
+                == Some(true),
         })
     }
 
@@ -80,7 +93,7 @@ pub(crate) struct PatroniApi {
 impl PatroniApi {
     /// Builds a client for `url` and the other members of its cluster.
     pub fn new(url: &Url, credentials: &ApiCredentials) -> Result<Self, Failure> {
-        let ApiCredentials { login, authority, identity } = credentials.clone();
+        let ApiCredentials { login, authority, identity, is_insecure } = credentials.clone();
         let invalid =
             |e| Failure::Usage(format!("could not set up TLS for Patroni: {}", causes(e)));
         #[allow(deprecated, reason = "the other provider needs CMake and minutes of build")]
@@ -94,12 +107,23 @@ impl PatroniApi {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT);
-        // The system's CA certificates may be missing, so they are loaded only if needed.
-        if authority.is_some() || !is_tls {
-            let roots = Certificate::from_pem_bundle(authority.unwrap_or_default().as_bytes());
-            builder = builder.tls_certs_only(roots.map_err(invalid)?);
-        }
-        if let Some(pem) = identity {
+        if !is_tls {
+            // The system's CA certificates may be missing, so they are loaded only if needed.
+            builder = builder.tls_certs_only([]);
+        } else if is_insecure && identity.is_none() {
+            output::note("warning: ctl.insecure is set, so Patroni's certificate is not verified")?;
+            builder = builder.tls_danger_accept_invalid_certs(true);
+        } else if let Some(authority) = authority {
+            // With a client certificate, patronictl skips only the name.
+            if is_insecure {
+                output::note(
+                    "warning: ctl.insecure is set, so Patroni's host name is not verified",
+                )?;
+            }
+            let config = tls_config(&authority, identity.as_deref(), !is_insecure)
+                .map_err(|e| Failure::Usage(format!("could not set up TLS for Patroni: {e}")))?;
+            builder = builder.tls_backend_preconfigured(config);
+        } else if let Some(pem) = identity {
             builder = builder.identity(Identity::from_pem(pem.as_bytes()).map_err(invalid)?);
         }
         Ok(Self { client: builder.build().map_err(invalid)?, login })
@@ -153,6 +177,40 @@ impl PatroniApi {
         let json = serde_json::from_slice(&body).ok().filter(Value::is_object);
         json.ok_or_else(|| failed("the response is not a JSON object".to_owned()))
     }
+}
+
+/// Trusts the certificates in `authority`, and those that they have issued.
+fn tls_config(
+    authority: &str,
+    identity: Option<&str>,
+    checks_name: bool,
+) -> Result<ClientConfig, Box<dyn std::error::Error>> {
+    let trusted =
+        CertificateDer::pem_slice_iter(authority.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    let mut roots = RootCertStore::empty();
+    for certificate in &trusted {
+        roots.add(certificate.clone())?;
+    }
+    let algorithms = crypto_provider().signature_verification_algorithms.all;
+    let builder = tls_config_builder(move |chain, name, now| {
+        // `openssl req -x509` makes a CA certificate, which rustls rejects as a server's. A listed
+        // certificate identifies the server itself, so its names and dates add nothing.
+        if trusted.iter().any(|listed| listed[..] == chain.end_entity[..]) {
+            return Ok(());
+        }
+        let parsed = ParsedCertificate::try_from(chain.end_entity)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &roots,
+            chain.intermediates,
+            now,
+            algorithms,
+        )?;
+        if checks_name { verify_server_name(&parsed, name) } else { Ok(()) }
+    })?;
+    let Some(pem) = identity.map(str::as_bytes) else { return Ok(builder.with_no_client_auth()) };
+    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()?;
+    Ok(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(pem)?)?)
 }
 
 /// Accepts `HOST:PORT` and the URL of any endpoint.
