@@ -10,7 +10,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
-use super::{ApiCredentials, PatroniApi, parse_url};
+use super::{ApiCredentials, PatroniApi, parse_url, read_yaml};
 
 /// Makes a certificate as `openssl req -x509` does.
 fn self_signed(name: &str) -> (Certificate, Issuer<'static, KeyPair>) {
@@ -74,4 +74,13 @@ async fn certificates_that_patronictl_accepts_are_accepted() {
     ] {
         assert_eq!(accepts(ctl.clone(), certificate, key).await, expected, "{case}: {ctl}");
     }
+}
+
+#[test]
+fn the_last_of_duplicate_keys_counts() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let yaml =
+        "base: &base {a: 0, b: 0, 7: x}\npostgresql: {c: 0}\npostgresql: {<<: *base, a: 1, a: 2}";
+    std::fs::write(file.path(), yaml).unwrap();
+    assert_eq!(read_yaml(file.path()).unwrap()["postgresql"], json!({"a": 2, "b": 0, "7": "x"}));
 }
