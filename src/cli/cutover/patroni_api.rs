@@ -227,8 +227,10 @@ pub(crate) fn read_yaml(path: &Path) -> Result<Value, Failure> {
         Failure::Usage(format!("--patroni-config: {}: {why}", path.display()))
     };
     let text = file::read(path)?;
-    let mut yaml: serde_yaml_ng::Value =
+    // Like Patroni, a JSON value keeps the last of duplicate keys. A YAML value would reject them.
+    let unmerged: Value =
         serde_yaml_ng::from_str(text.trim_start_matches('\u{feff}')).map_err(|e| invalid(&e))?;
+    let mut yaml = serde_yaml_ng::to_value(unmerged).map_err(|e| invalid(&e))?;
     yaml.apply_merge().map_err(|e| invalid(&e))?;
     let json = serde_json::to_value(yaml).map_err(|e| invalid(&e))?;
     match json["postgresql"].is_object() {
