@@ -140,3 +140,20 @@ fn a_citus_group_is_refused() {
     let error = translate(&cluster, &json!({}), &[file], None).unwrap_err();
     assert!(error.summary().contains("pg_dist_node"), "{error:?}");
 }
+
+#[test]
+fn a_socket_directory_is_kept_or_listed() {
+    let cluster = json!({"members": [{"name": "a", "role": "leader", "host": "a"}]});
+    for (dirs, kept, is_listed) in [
+        (".", 0, true),
+        ("..", 0, true),
+        ("/tmp, run", 1, true),
+        ("/tmp", 1, false),
+        ("", 0, false),
+    ] {
+        let config = json!({"postgresql": {"parameters": {"unix_socket_directories": dirs}}});
+        let found = translate(&cluster, &config, &[], Some("/data".as_ref())).unwrap();
+        assert_eq!(found.members[0].socket_dirs.len(), kept, "{dirs}");
+        assert_eq!(found.report().contains("unix_socket_directories"), is_listed, "{dirs}");
+    }
+}
