@@ -171,6 +171,13 @@ impl PatroniCluster {
         let api = listed["api_url"].as_str().and_then(|url| reqwest::Url::parse(url).ok());
         let sockets = setting("parameters/unix_socket_directories").unwrap_or_default();
         let sockets = sockets.split(',').map(|dir| dir.trim().to_owned());
+        let (socket_dirs, dropped): (Vec<String>, Vec<String>) = sockets.partition(is_usable);
+        if dropped.iter().any(|dir| !dir.is_empty()) {
+            self.skip(
+                "postgresql.parameters.unix_socket_directories",
+                "only absolute paths that name no other member are kept; see extra_socket_dirs",
+            );
+        }
         let is_postgres =
             setting("authentication/superuser/username").is_none_or(|name| name == "postgres");
         let mut member = PatroniMember {
@@ -179,7 +186,7 @@ impl PatroniCluster {
             http_port: api.and_then(|url| url.port_or_known_default()),
             listen_addresses: setting("listen")
                 .map(|l| listen_hosts(&l, other.as_ref().map(|_| &*host))),
-            socket_dirs: sockets.filter(is_usable).collect(),
+            socket_dirs,
             superuser_password: setting("authentication/superuser/password")
                 .filter(|password| is_postgres && !password.is_empty()),
             options: Table::new(),
@@ -362,7 +369,7 @@ impl PatroniCluster {
                         let reason = match (key, name, managed) {
                             (_, "superuser", _) if is_postgres => continue,
                             ("authentication", ..) => "Quorate uses its own roles",
-                            (_, "unix_socket_directories", _) if *value != "." => continue,
+                            (_, "unix_socket_directories", _) => continue,
                             (_, _, Some(managed)) => {
                                 &format!("managed by Quorate: {}", managed.reason)
                             }
