@@ -3,6 +3,7 @@
 use clap::Parser as _;
 use quorate_config::Config;
 use quorate_domain::state::SynchronousMode;
+use quorate_postgres::auth::credentials::Password;
 use serde_json::{Value, json};
 
 use super::super::tests::TestCommand;
@@ -156,4 +157,24 @@ fn a_socket_directory_is_kept_or_listed() {
         assert_eq!(found.members[0].socket_dirs.len(), kept, "{dirs}");
         assert_eq!(found.report().contains("unix_socket_directories"), is_listed, "{dirs}");
     }
+}
+
+#[test]
+fn a_missing_superuser_password_is_reported_before_follow() {
+    let cluster = json!({"members": [{"name": "a", "role": "leader", "host": "a"}]});
+    let dir = tempfile::tempdir().unwrap();
+    let args = |flags: &[&str], password: Option<&str>| {
+        let source = translate(&cluster, &json!({}), &[], Some("/data".as_ref())).unwrap();
+        let line = ["init", "--from-patroni=unused"].into_iter().chain(flags.iter().copied());
+        let mut args = TestCommand::parse_from(line).args;
+        args.out = dir.path().join("out");
+        args.superuser_password = password.and_then(|text| Password::new(text.to_owned()));
+        args.with_source(source)
+    };
+    let error = run(&args(&["--node=n1=10.0.1.1"], None)).unwrap_err();
+    assert!(format!("{error:?}").contains("--superuser-password-file"), "{error:?}");
+    run(&args(&["--node=n1=10.0.1.1"], Some("hunter2"))).unwrap();
+    let report = |password| args(&[], password).source.unwrap().report();
+    assert!(report(None).contains("cluster follow"));
+    assert!(!report(Some("hunter2")).contains("password"));
 }
