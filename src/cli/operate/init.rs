@@ -38,6 +38,9 @@ const OPEN_API_WARNING: &str = "Warning: the API of this control plane will be o
     Hint: add --closed to require an API token from the first start, or --open to silence this \
     warning.";
 
+const PASSWORD_HINT: &str = "give it with --superuser-password-file; if it has none, first set one \
+    with \\password in psql, and admit postgres from the nodes by scram-sha-256 in Patroni's pg_hba";
+
 /// Arguments of `hactl init`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {
@@ -118,6 +121,12 @@ impl InitArgs {
         }
         let password = source.members.iter().find_map(|m| m.superuser_password.clone());
         self.superuser_password = self.superuser_password.or(password.and_then(Password::new));
+        if self.superuser_password.is_none() {
+            source.notes.insert(format!(
+                "the password of the role postgres is unknown, so `hactl cluster follow` cannot log \
+                 in, and `hactl cluster adopt` changes it; {PASSWORD_HINT}"
+            ));
+        }
         let follow = !self.nodes.is_empty();
         if follow {
             source.members.clear();
@@ -169,6 +178,13 @@ struct InitNode {
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     args.initdb.check()?;
+    if args.source.is_some() && args.follow && args.superuser_password.is_none() {
+        return Err(Failure::refused(
+            "new nodes need the password of the role postgres to follow Patroni, and no \
+             --patroni-config has it",
+            PASSWORD_HINT,
+        ));
+    }
     if args.imports() && args.setup.sizing.size().is_some() {
         return Err(Failure::Usage(
             "--memory is for new clusters, and would override the parameters of the existing \

@@ -35,7 +35,7 @@ pub(crate) struct PatroniCluster {
     pub commits_across_sites: bool,
     /// Reasons by key.
     untranslated: BTreeMap<String, String>,
-    notes: BTreeSet<String>,
+    pub notes: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -193,11 +193,6 @@ impl PatroniCluster {
             host,
             data_dir,
         };
-        if member.superuser_password.is_none() {
-            let note = "the password of the role postgres is unknown, so the adoption changes it; to \
-                        keep it, give --patroni-config or --superuser-password-file";
-            self.notes.insert(note.to_owned());
-        }
         if let Some(dir) = setting("bin_dir").filter(|dir| !dir.is_empty()) {
             member.options.insert("bin_dir".into(), dir.into());
         }
