@@ -304,7 +304,12 @@ def patroni_recovery_settings():
     (demote,), (install, _) = manual("Go back to Patroni"), manual("On new hosts")
     hosts.create(*OLD, *NEW)
     start_patroni(rules_in_dcs=True, tls=False)
+    patronictl("edit-config --force --set postgresql.use_slots=false")
     run("pg1", install)
+    dry_run = f"{follow.strip()} --dry-run"
+    until("use_slots is refused", lambda: "use_slots" in attempt("n1", dry_run)[1], 30)
+    patronictl("edit-config --force --set postgresql.use_slots=true")
+    until("the source can be followed", lambda: attempt("n1", dry_run)[0])
     run("n1", follow)
 
     def set_for_standbys(name, value, shown):
