@@ -296,6 +296,14 @@ impl Patroni {
                 "Patroni has a scheduled switchover or restart; run `patronictl flush`".to_owned(),
             );
         }
+        // Patroni sets `target_session_attrs` only together with `primary_slot_name`.
+        if self.config["postgresql"].get("use_slots").is_some_and(|value| !is_on(value)) {
+            found.push(
+                "Patroni has use_slots off, so after a cutover it would follow any member, even a \
+                 delayed one; run `patronictl edit-config --set postgresql.use_slots=true`"
+                    .to_owned(),
+            );
+        }
         let upstream = &self.config["standby_cluster"];
         let own = side.own_addresses().unwrap_or_default();
         let hosts = upstream["host"].as_str().unwrap_or_default();

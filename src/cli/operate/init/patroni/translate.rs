@@ -353,6 +353,12 @@ impl PatroniCluster {
                     self.skip(path, "it is imported later, and then applies to standbys too");
                 }
                 "use_pg_rewind" | "use_slots" if *value == true => {}
+                "use_slots" if !is_local => {
+                    self.skip(
+                        path,
+                        "it is always on, and `hactl cluster follow` needs it in Patroni",
+                    );
+                }
                 "use_pg_rewind" | "use_slots" => self.skip(path, "it is always on"),
                 "callbacks" | "pre_promote" => {
                     self.skip(path, "use [hooks], whose arguments differ")
