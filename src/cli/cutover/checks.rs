@@ -56,12 +56,15 @@ pub(super) fn losses(inventory: &Inventory, discard_unlogged: bool) -> Vec<Strin
     )
 }
 
-/// Like [`losses`], but quick enough to run while clients are held.
+/// Like [`losses`], but quick enough to run while clients are held. `checked` has the directory stamps
+/// from before an inventory without losses.
 pub(super) async fn last_losses(
     primary: &SourceSession,
+    checked: &[String],
     discard_unlogged: bool,
 ) -> Result<Vec<String>, Failure> {
-    let unlogged = if discard_unlogged { Vec::new() } else { primary.unlogged_files().await? };
+    let unlogged =
+        if discard_unlogged { Vec::new() } else { primary.unlogged_files(checked).await? };
     Ok(describe_losses(&primary.logical_slots().await?, &unlogged))
 }
 
@@ -100,7 +103,7 @@ pub(super) async fn warn_of_late_losses(
             lost = former.session.logical_slots().await?;
         }
         if !options.discard_unlogged {
-            lost.extend(local.connect(&primary.address).await?.session.unlogged_files().await?);
+            lost.extend(local.connect(&primary.address).await?.session.unlogged_files(&[]).await?);
         }
         Ok::<_, Failure>(lost)
     };

@@ -143,6 +143,7 @@ async fn replace_foreign(
     common.consent.ask(&format!("Demote the source, and promote cluster {}?", side.name()))?;
     let primary = servers.primary().map(|server| &*server.session);
     let backlog_limit = checks::archive_backlog_limit(kind, options);
+    let mut checked = Vec::new();
     if let Some(server @ Server { session: primary, .. }) = servers.primary() {
         // The prompt can take long, and so can each wait.
         checks::refuse_any(&import::verify(side, local, server, manager.patroni()).await?)?;
@@ -150,6 +151,8 @@ async fn replace_foreign(
         prepare_demotion(side, local, &mut manager, &servers, primary).await?;
         primary.checkpoint(side.timeout).await?;
         checks::await_archiver(side, primary, backlog_limit).await?;
+        // The next check lists these directories, so the pause needs to list only those that change.
+        checked = primary.directory_stamps().await?;
         checks::refuse_any(&primary_problems(side, local, primary, options).await?)?;
         if import::checksum_in_cutover(side, local, server, manager.patroni()).await? != imported {
             return Err(Failure::refused(import::CHANGED, ""));
@@ -170,7 +173,7 @@ async fn replace_foreign(
     // A command may merely stop or restart the primary, so that must prove to be a standby.
     let mut round = hold(side, options, primary.filter(|_| kind == SourceKind::Patroni)).await?;
     let demoted = async {
-        demote_foreign(side, local, options, &mut manager, &servers, &mut round).await?;
+        demote_foreign(side, local, options, &mut manager, &servers, &checked, &mut round).await?;
         if let Some(collations) = collations {
             fence::fence_standbys(side, local, &config.addresses, round).await?;
             collations.verify(local, side, &config.addresses, None).await?;
@@ -308,6 +311,7 @@ async fn demote_foreign(
     options: &CutoverOptions,
     manager: &mut Manager,
     servers: &Servers,
+    checked: &[String],
     round: &mut u64,
 ) -> Result<(), Failure> {
     let (primary, addresses) = (servers.primary().map(|s| &*s.session), side.config().addresses);
@@ -318,7 +322,9 @@ async fn demote_foreign(
         return Err(Failure::refused("the source has changed its timeline", ""));
     }
     if let Some(primary) = primary {
-        checks::refuse_any(&checks::last_losses(primary, options.discard_unlogged).await?)?;
+        checks::refuse_any(
+            &checks::last_losses(primary, checked, options.discard_unlogged).await?,
+        )?;
     }
     side.require_round(*round).await?;
     let patroni = match manager {

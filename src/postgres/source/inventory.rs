@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_pgwire::quote;
+
 use super::SourceSession;
 use crate::config::libraries;
 use crate::process::binaries::Binaries;
@@ -24,15 +26,25 @@ WHERE relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (S
  FROM pg_depend d JOIN pg_class t ON t.oid = refobjid WHERE objid = c.oid AND t.relpersistence = 'u'))
 ORDER BY 1";
 
-/// Finds the databases with unlogged relations by their files, except those in `open`.
-const UNLOGGED_BY_FILES: &str = "\
-SELECT format('those in the %sdatabase with OID %s', (SELECT 'inaccessible ' FROM open LIMIT 1), d.oid) AS value
-FROM pg_database d
-WHERE datconnlimit <> -2 AND CASE WHEN datname NOT IN (TABLE open) THEN EXISTS (SELECT FROM (
+/// Each database's directory in each tablespace. Its stamp changes when a file is created in it.
+const DIRECTORIES: &str = "\
+SELECT d.oid, datname, path, change, path || ' ' || extract(epoch FROM change) AS stamp
+FROM pg_database d, (
   SELECT 'base' UNION ALL SELECT format('pg_tblspc/%s/PG_%s_%s', t.oid,
    current_setting('server_version_num')::int / 10000, catalog_version_no)
   FROM pg_tablespace t, pg_control_system()
- ) r(root), pg_ls_dir(root || '/' || d.oid, true, false) file WHERE file ~ '_init$') END";
+ ) r(root), format('%s/%s', root, d.oid) path, pg_stat_file(path, true)
+WHERE datconnlimit <> -2";
+
+/// Builds a query that finds unlogged relations by their files, in the [`DIRECTORIES`] that do not meet
+/// the condition `skipped`. It describes each of their databases as `kind`.
+fn unlogged_by_files(kind: &str, skipped: &str) -> String {
+    format!(
+        "SELECT DISTINCT 'those in the {kind} with OID ' || oid AS value FROM ({DIRECTORIES}) d \
+         WHERE CASE WHEN {skipped} THEN false \
+         ELSE EXISTS (SELECT FROM pg_ls_dir(path, true, false) file WHERE file ~ '_init$') END"
+    )
+}
 
 const EXTENSIONS: &str = "SELECT name, name IN (SELECT extname FROM pg_extension) AS is_used \
     FROM pg_available_extensions()";
@@ -84,17 +96,28 @@ impl SourceSession {
         rows.iter().map(|row| Ok((row.parse("name")?, row.parse("setting")?))).collect()
     }
 
-    /// Finds unlogged relations without a connection to each database.
-    pub async fn unlogged_files(&self) -> Result<Vec<String>, Error> {
-        self.values(&format!("WITH open AS (SELECT NULL::name WHERE false) {UNLOGGED_BY_FILES}"))
-            .await
+    /// Returns the path and change time of each database directory. The time has whole seconds, so a
+    /// directory that has just changed is left out: its next change might not show.
+    pub async fn directory_stamps(&self) -> Result<Vec<String>, Error> {
+        let sql = format!(
+            "SELECT stamp AS value FROM ({DIRECTORIES}) d WHERE change < now() - interval '2 s'"
+        );
+        self.values(&sql).await
+    }
+
+    /// Finds unlogged relations without a connection to each database. Skips the directories that still
+    /// have one of the [`Self::directory_stamps`] in `checked`.
+    pub async fn unlogged_files(&self, checked: &[String]) -> Result<Vec<String>, Error> {
+        let stamps: Vec<_> = checked.iter().map(|stamp| quote::literal(stamp)).collect();
+        let skipped = format!("stamp IN (SELECT unnest(ARRAY[{}]::text[]))", stamps.join(","));
+        self.values(&unlogged_by_files("database", &skipped)).await
     }
 
     /// Connects to each database in turn.
     pub async fn inventory(&self) -> Result<Inventory, Error> {
         let logical_slots = self.logical_slots().await?;
-        let unlogged =
-            self.values(&format!("WITH open AS ({DATABASES}) {UNLOGGED_BY_FILES}")).await?;
+        let is_open = format!("datname IN ({DATABASES})");
+        let unlogged = self.values(&unlogged_by_files("inaccessible database", &is_open)).await?;
         let mut all = Inventory { logical_slots, unlogged, ..Inventory::default() };
         let collations = Collation::query(self.state().await?.major);
         for row in self.query(DATABASES).await? {
@@ -117,8 +140,9 @@ impl SourceSession {
             }
         }
         if all.unlogged.is_empty() && self.state().await?.is_primary {
-            // The last checks of a cutover read the files, which can outlive a table in a crash.
-            let files = self.unlogged_files().await?.into_iter();
+            // The last checks of a cutover read the files, which can outlive a table in a crash. They
+            // rely on this scan for the directories that do not change.
+            let files = self.unlogged_files(&[]).await?.into_iter();
             all.unlogged
                 .extend(files.map(|text| format!("{text}, or files that a crash has left")));
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_postgres::config::conf::ReplicationRole;
 use quorate_postgres::config::dry_start;
 use quorate_postgres::process::start;
+use quorate_postgres::source::{LoginPolicy, SourceSession};
 use quorate_postgres::sql::connection::{Connection, Error};
 use quorate_postgres::sql::probe::{self, ProbeOutcome};
 use quorate_postgres::tools::controldata::{self, DataDirectory};
@@ -213,4 +214,26 @@ async fn a_start_is_refused_with_its_reason() {
     std::fs::create_dir(&layout.pgdata).unwrap();
     assert_eq!(inspect().await.unwrap(), DataDirectory::Empty);
     assert!(matches!(check(None).await, Err(start::Error::NoData { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_changed_directories_are_searched_for_unlogged_tables() {
+    let env = PgEnv::new().await;
+    let (a, _) = PgMember::bootstrap(&env, "a").await;
+    let address = format!("127.0.0.1:{}", a.settings.port).parse().unwrap();
+    let session = SourceSession::open(&address, &env.credentials.superuser, LoginPolicy::Scram);
+    let session = &session.await.unwrap();
+    let create =
+        |name: &str| std::fs::write(a.layout.pgdata.join("base/1").join(name), "").unwrap();
+    create("90001_init");
+    let stamps = super::server::eventually("a stamp of template1", || async move {
+        let stamps = session.directory_stamps().await.unwrap();
+        stamps.iter().any(|stamp| stamp.starts_with("base/1 ")).then_some(stamps)
+    })
+    .await;
+    let found = ["those in the database with OID 1"];
+    assert_eq!(session.unlogged_files(&[]).await.unwrap(), found);
+    assert!(session.unlogged_files(&stamps).await.unwrap().is_empty());
+    create("90002_init");
+    assert_eq!(session.unlogged_files(&stamps).await.unwrap(), found);
 }
