@@ -107,7 +107,7 @@ impl PatroniApi {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT);
-        if !is_tls {
+        if !is_tls && authority.is_none() {
             // The system's CA certificates may be missing, so they are loaded only if needed.
             builder = builder.tls_certs_only([]);
         } else if is_insecure && identity.is_none() {
