@@ -59,10 +59,12 @@ fn cluster(members: &str, w: u32) -> (Bench, TestLeader) {
 fn fail_over(bench: &mut Bench, reason: CloseReason) {
     let (old, lineage) = (bench.state().epoch.0, bench.state().lineage.clone());
     bench.close(reason, false);
-    let seal = |name| SealedState { lineage: lineage.clone(), ..sealed(name, old + 1, old, 500) };
-    let evidence = ["a", "b", "c"].map(seal).to_vec();
+    let end = 250 * old;
+    let seal =
+        |(name, lsn)| SealedState { lineage: lineage.clone(), ..sealed(name, old + 1, old, lsn) };
+    let evidence = [("a", end - 1), ("b", end), ("c", end)].map(seal).to_vec();
     bench.ok(grant(bench, "b", evidence, any(old + 1, 1, "a c")));
-    bench.ok(promotion(bench, 500));
+    bench.ok(promotion(bench, end));
     bench.ok(activation(bench));
 }
 
