@@ -495,6 +495,9 @@ mod tests {
             "BEGIN; DELETE FROM t; COMMIT;",
             "WITH x AS (SELECT pg_catalog.now()) SELECT * FROM x JOIN u USING (id)",
             "COPY t FROM STDIN",
+            "WITH RECURSIVE r(n) AS (SELECT 1) SELECT trunc(stddev(n)) FROM r HAVING (true)",
+            "SELECT jsonb_extract_path_text(j, 'a')::character varying(9) FROM t",
+            "SELECT 1 FROM t WHERE a ILIKE ($1) AND to_tsvector(a) @@ plainto_tsquery($2)",
             "WITH x AS (SELECT 'into') INSERT INTO t TABLE x",
             "SELECT * FROM t JOIN (VALUES (1)) AS v (n) ON true /* by='shop' */",
             "INSERT INTO \"public\".\"users\" (\"email\") VALUES ($1)",
@@ -530,7 +533,7 @@ mod tests {
     /// Regular expression that generates test SQL to put before a function call. It imitates
     /// keywords that precede a table name, such as `INTO` or `UPDATE`, inside strings, quoted
     /// identifiers and comments.
-    const BEFORE: &str = "('as', |\"update\", |x AS \"table\", |/\\* into \\*/ |-- as\n|'a/\\*', |'--', |t\\.a, ){0,4}";
+    const BEFORE: &str = "('as', |'with', |-- recursive\n|\"update\", |x AS \"table\", |/\\* into \\*/ |-- as\n|'a/\\*', |'--', |t\\.a, ){0,4}";
     /// Text that may separate a function name from its parenthesis.
     const GAP: &str = "( |\n|\x0b|/\\* a /\\* b \\*/ \\*/|-- c\n){0,3}";
 

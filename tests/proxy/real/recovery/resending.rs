@@ -76,6 +76,7 @@ async fn harmless_requests_are_resent() {
         ("Q", "Q TABLE t", "TC<I>"),
         ("Q", "Q TABLE totals", "TDC<I>"),
         ("Q", "Q TABLE secured", "TDC<I>"),
+        ("Q", "Q WITH w(a) AS (VALUES ('a')) SELECT to_tsvector(initcap(a)) FROM w", "TDC<I>"),
         ("Q", "Q SELECT (0::oid).lo_create", "[08007]"),
         ("Q", &long, "TDC<I>"),
         ("P s:TABLE t|S", "B s|E|S", "2C<I>"),
