@@ -1,5 +1,6 @@
 //! Analysis of client SQL for its effects on session state.
 
+mod common_calls;
 pub(crate) mod footprint;
 mod function_body;
 pub(crate) mod last_statement;

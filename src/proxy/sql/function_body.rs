@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_pgwire::sql::{TIME_WORDS, Token, lexers};
 
+use super::common_calls::is_common_call;
 use super::setting_use::{arguments, code_in, contains, is_executor};
-use super::statement_effects::is_common_call;
 
 /// Words after which a statement of PL/pgSQL begins.
 const SEPARATORS: &[&str] = &[";", "declare", "begin", "then", "else", "loop"];
