@@ -364,6 +364,9 @@ mod tests {
             "EXECUTE x",
             "DECLARE c CURSOR WITH HOLD FOR SELECT 1",
             "SELECT app.enter($1)",
+            "SELECT \"recursive\".enter($1)",
+            "SELECT ordinality .enter($1)",
+            "SELECT \"update\".enter($1)",
             "SELECT * FROM t CROSS JOIN set_config('a.b', 'c', false)",
             "UPDATE pg_settings SET setting = '1MB' WHERE name = 'work_mem'",
         ] {
