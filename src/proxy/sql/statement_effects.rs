@@ -125,7 +125,8 @@ impl StatementEffect {
                 expects_name = is_name && word.is_adjacent;
                 continue;
             }
-            is_name = expects_name && word.is_adjacent;
+            // Before a dot, the supposed keyword was a schema.
+            is_name = expects_name && word.is_adjacent && !word.text.starts_with(b".");
             effect.seeds |= names_setting && word.is("seed");
             names_setting = word.is_first && word.is("set")
                 || names_setting && (word.is("local") || word.is("session"));
