@@ -327,6 +327,27 @@ mod tests {
     }
 
     #[test]
+    fn a_comment_after_the_last_semicolon_has_no_effect() {
+        for text in [
+            "SELECT 1; /*action='show',traceparent='00-0a-01'*/",
+            "SELECT 1;/* a */ -- commit\n\0",
+            "; -- ping",
+        ] {
+            let effect = StatementEffect::from_text(text.as_bytes());
+            assert_eq!(effect, StatementEffect::default(), "{text}");
+        }
+        for text in [
+            "SELECT '; /*'; SET a = 1 -- */",
+            "SELECT $$; --$$; SET a = 1",
+            "SELECT 1; -- a\rSET a = 1",
+            // With `standard_conforming_strings = off`.
+            "SELECT '\\'; --'; SET a = 1",
+        ] {
+            assert!(changes_session(text.as_bytes()), "{text}");
+        }
+    }
+
+    #[test]
     fn ordinary_dml_keeps_session_state() {
         for text in [
             "",
