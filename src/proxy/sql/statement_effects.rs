@@ -260,9 +260,15 @@ fn words(text: &[u8]) -> impl Iterator<Item = SqlWord<'_>> {
             match rest.first()? {
                 b if is_word_byte(b) => {}
                 b => {
-                    // The semicolon may have been inside quotes, so the start of this statement is
-                    // uncertain.
-                    is_unsure |= is_first && begins_comment(rest);
+                    if is_first && !is_unsure && begins_comment(rest) {
+                        // Tracing libraries append a comment, even after a semicolon.
+                        if has_no_token_after(text, at) {
+                            return None;
+                        }
+                        // The semicolon may have been inside quotes, so the start of this statement
+                        // is uncertain.
+                        is_unsure = true;
+                    }
                     is_first |= *b == b';' || is_unsure;
                     has_dashes |= rest.starts_with(b"--");
                     is_adjacent &= matches!(b, b' ' | b'\t' | b'"')
@@ -290,6 +296,11 @@ fn words(text: &[u8]) -> impl Iterator<Item = SqlWord<'_>> {
             return Some(SqlWord { text: word, is_first, is_called, is_adjacent });
         }
     })
+}
+
+/// Checks that only comments and whitespace follow an offset, however strings are read.
+fn has_no_token_after(text: &[u8], at: usize) -> bool {
+    lexers(text).all(|mut lexer| lexer.all(|token| token.end() <= at) && !lexer.is_unterminated)
 }
 
 fn begins_comment(text: &[u8]) -> bool {
