@@ -135,6 +135,7 @@ mod tests {
             ),
             ("VALUES (1), (2)", ReadClass::Query),
             ("TABLE t", ReadClass::Query),
+            ("((SELECT a FROM t) UNION (SELECT a FROM u)) LIMIT 1", ReadClass::Query),
             (
                 "WITH x AS (SELECT now()) SELECT * FROM x JOIN u USING (id)",
                 ReadClass::TimeDependent,
@@ -154,6 +155,10 @@ mod tests {
             "SELECT 1; SELECT 2",
             "SELECT * FROM t FOR UPDATE",
             "SELECT * INTO x FROM t",
+            "(SELECT * INTO x FROM t)",
+            "(SELECT * FROM t) FOR SHARE",
+            "(WITH x AS (DELETE FROM t RETURNING *) TABLE x)",
+            "(SELECT nextval('s'))",
             "WITH x AS (DELETE FROM t RETURNING *) SELECT * FROM x",
             "SELECT nextval('s')",
             "SELECT * FROM t WHERE day >= 'today'",
