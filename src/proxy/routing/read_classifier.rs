@@ -73,7 +73,8 @@ pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Re
         let is_plain = rest.iter().all(|token| token.is_any(&["work", "transaction"]));
         return if is_plain { ReadClass::EndTransaction } else { ReadClass::PrimaryOnly };
     }
-    if !first.is_any(&["select", "values", "table", "with"]) {
+    // Only a query can begin with a parenthesis, as a `UNION` often does.
+    if !first.is_any(&["select", "values", "table", "with", "("]) {
         return ReadClass::PrimaryOnly;
     }
     let effect = StatementEffect::from_text(text);
