@@ -262,13 +262,19 @@ impl Fixture {
         if to != self.direct || self.postgres.major() >= 14 {
             return result;
         }
-        result.map_err(|(code, text)| {
-            (
-                code,
-                text.replace(", SSL off", ", no encryption")
-                    .replace(", SSL on", ", SSL encryption"),
-            )
-        })
+        let user = format!("user \"{}\"", login.user);
+        let with_database = format!("{user}, database \"{}\"", login.database);
+        let mut changes = vec![("SSL off", "no encryption"), ("SSL on", "SSL encryption")];
+        if login.parameters.contains(&("replication", "database")) {
+            changes.extend([
+                ("for replication connection from", "for"),
+                ("replication connection", "connection"),
+                (&user, &with_database),
+            ]);
+        }
+        let reword =
+            |text| changes.iter().fold(text, |text: String, (old, new)| text.replace(old, new));
+        result.map_err(|(code, text)| (code, reword(text)))
     }
 
     async fn write_rules(&self, rules: &str) {
