@@ -45,6 +45,7 @@ const CLOCK_FUNCTIONS: &[&str] = &[
     "localtime",
     "localtimestamp",
     "now",
+    "transaction_timestamp",
 ];
 
 /// Decides from its text whether a query string could run on a standby.
@@ -141,6 +142,8 @@ mod tests {
                 "WITH x AS (SELECT now()) SELECT * FROM x JOIN u USING (id)",
                 ReadClass::TimeDependent,
             ),
+            ("SELECT statement_timestamp()", ReadClass::Query),
+            ("SELECT transaction_timestamp()", ReadClass::TimeDependent),
             ("SELECT pg_catalog.pg_is_in_recovery()", ReadClass::Introspection),
             ("BEGIN READ ONLY", ReadClass::Begin { read_committed: false }),
             (

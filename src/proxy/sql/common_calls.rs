@@ -40,13 +40,13 @@ pub(super) const STATELESS_CALLS: &[&str] = &[
     "regexp_split_to_array", "regexp_split_to_table", "repeat", "replace", "returning", "reverse",
     "right", "rollup", "round", "row", "row_number", "row_to_json", "rpad", "rtrim", "select",
     "set", "sets", "setweight", "sha256", "sign", "sin", "some", "split_part", "sqrt",
-    "starts_with", "stddev", "stddev_pop", "stddev_samp", "string_agg", "string_to_array", "strpos",
-    "substr", "substring", "sum", "tan", "then", "time", "timestamp", "timestamptz", "timezone",
-    "to_char", "to_date", "to_hex", "to_json", "to_jsonb", "to_number", "to_timestamp",
-    "to_tsquery", "to_tsvector", "translate", "trim", "trunc", "ts_headline", "ts_rank",
-    "ts_rank_cd", "tsrange", "tstzrange", "union", "unnest", "upper", "using", "values", "var_pop",
-    "var_samp", "varchar", "variance", "varying", "version", "websearch_to_tsquery", "when",
-    "where", "width_bucket", "with", "within", "zone",
+    "starts_with", "statement_timestamp", "stddev", "stddev_pop", "stddev_samp", "string_agg",
+    "string_to_array", "strpos", "substr", "substring", "sum", "tan", "then", "time", "timestamp",
+    "timestamptz", "timezone", "to_char", "to_date", "to_hex", "to_json", "to_jsonb", "to_number",
+    "to_timestamp", "to_tsquery", "to_tsvector", "transaction_timestamp", "translate", "trim",
+    "trunc", "ts_headline", "ts_rank", "ts_rank_cd", "tsrange", "tstzrange", "union", "unnest",
+    "upper", "using", "values", "var_pop", "var_samp", "varchar", "variance", "varying", "version",
+    "websearch_to_tsquery", "when", "where", "width_bucket", "with", "within", "zone",
 ];
 
 pub(super) fn is_common_call(name: &[u8]) -> bool {
