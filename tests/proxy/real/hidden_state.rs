@@ -28,7 +28,10 @@ async fn settings_with_hidden_names_survive_a_handoff() {
         CREATE FUNCTION apply() RETURNS void LANGUAGE plpgsql AS \
           $$DECLARE r text; BEGIN SELECT rule INTO r FROM rules; EXECUTE 'SELECT ' || r; END$$; \
         CREATE FUNCTION eval(r text) RETURNS void LANGUAGE plpgsql AS \
-          $$BEGIN EXECUTE 'SELECT ' || r; END$$";
+          $$BEGIN EXECUTE 'SELECT ' || r; END$$; \
+        CREATE FUNCTION host() RETURNS text LANGUAGE sql AS 'TABLE rules'; \
+        CREATE FUNCTION indirect() RETURNS void LANGUAGE plpgsql AS \
+          $$BEGIN EXECUTE 'SELECT ' || host(); END$$";
     let pooled = PoolFixture::start(schema, |_| {}).await;
     pooled.administer("CREATE EXTENSION pg_trgm").await;
     let local = "SELECT set_config('app.' || 'k', '1', true)";
@@ -38,6 +41,7 @@ async fn settings_with_hidden_names_survive_a_handoff() {
         ("", "SELECT set_config('app.' || 'j', '1', true)", READ),
         ("", "SELECT apply()", READ),
         ("", "SELECT eval(rule) FROM rules", READ),
+        ("", "SELECT indirect()", READ),
         ("", "SELECT set_limit(0.5)", "SELECT show_limit()"),
         (ENTER, "SELECT enter(); DROP FUNCTION enter", READ),
     ] {
