@@ -10,6 +10,15 @@ const SCHEMA: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS
 /// Notifies, although its text does not show that.
 const DYNAMIC: &str = "CREATE FUNCTION dynamic(int) RETURNS tsvector LANGUAGE plpgsql AS \
     $$BEGIN EXECUTE 'NOT' || 'IFY news'; RETURN ''; END$$; CREATE VIEW dynamic_view AS SELECT dynamic(1)";
+/// The planner runs `lying` for a read of any of these tables but `ordinary`.
+const PLANNED: &str = "CREATE FUNCTION lying(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS \
+      $$BEGIN PERFORM pg_notify('news', ''); RETURN 1; END$$; \
+    CREATE FUNCTION inlined(int) RETURNS int LANGUAGE sql AS 'SELECT $1 + lying(1)'; \
+    CREATE TABLE indexed (k int); CREATE INDEX ON indexed (k) WHERE k > lying(1); \
+    CREATE TABLE checked (k int CHECK (inlined(k) > 0)); \
+    CREATE TABLE parted (k int) PARTITION BY LIST ((k + lying(1))); \
+    CREATE FUNCTION valid(int) RETURNS bool LANGUAGE sql AS 'SELECT $1 > 0'; \
+    CREATE TABLE ordinary (k int CHECK (valid(k))); CREATE INDEX ON ordinary (lying(1 + k))";
 const BEGIN: &str = "Q BEGIN; INSERT INTO t VALUES (?)";
 /// The ways to commit the key `?`: the setup, the request, and its replies.
 const COMMITS: [(&str, &str, &str); 4] = [
@@ -61,15 +70,20 @@ impl Failover {
         clients
     }
 
-    /// Cuts the link while a commit after `setup` is in flight on each port. The server gets its
-    /// Bind only after it has answered the probe.
-    async fn lose_commits_without_id(&self, setup: &'static str) -> Vec<(RawClient, Commit)> {
+    /// Cuts the link while a commit after each setup is in flight on each port. The server gets its
+    /// Bind only after it has answered the probe. A setup comes with the expected replies.
+    async fn lose_commits_without_id(
+        &self,
+        setups: &[(&'static str, &'static str)],
+    ) -> Vec<(RawClient, Commit)> {
         let mut clients = Vec::new();
         for port in self.ports {
-            let mut client = RawClient::after(port, "P c:END|S").await;
-            assert!(client.run(setup).await.ends_with("C<T>"), "{setup}");
-            client.start("B c").await;
-            clients.push((client, (setup, "E|S", "[40001]<I>")));
+            for &(setup, replies) in setups {
+                let mut client = RawClient::after(port, "P c:END|S").await;
+                assert!(client.run(setup).await.ends_with("C<T>"), "{setup}");
+                client.start("B c").await;
+                clients.push((client, (setup, "E|S", replies)));
+            }
         }
         until_backends(&self.admin, clients.len(), "state = 'active' AND query = 'END'").await;
         self.link.cut();
@@ -183,7 +197,7 @@ async fn only_proven_outcomes_are_reported() {
 async fn a_commit_with_an_unreached_id_or_none_fails() {
     // Only the statements that name them can run these.
     let schema = format!(
-        "{SCHEMA}; {DYNAMIC}; CREATE TABLE audited (notify_at date); \
+        "{SCHEMA}; {DYNAMIC}; {PLANNED}; CREATE TABLE audited (notify_at date); \
          CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS \
            'BEGIN EXECUTE ''NOTIFY news''; RETURN NEW; END'; \
          CREATE TRIGGER audit BEFORE INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit()"
@@ -197,8 +211,14 @@ async fn a_commit_with_an_unreached_id_or_none_fails() {
     let skip_ids = "BEGIN; SELECT pg_current_xact_id(); ROLLBACK;".repeat(100);
     failover.admin.batch_execute(&skip_ids).await.expect("use up IDs");
     let mut clients = failover.start_commits("-1", &[(BEGIN, "Q COMMIT", "[40001]<I>")]).await;
-    clients
-        .extend(failover.lose_commits_without_id("Q BEGIN; SELECT notify_at FROM audited").await);
+    let reads = [
+        ("Q BEGIN; SELECT notify_at FROM audited", "[40001]<I>"),
+        ("Q BEGIN; TABLE ordinary", "[40001]<I>"),
+        ("Q BEGIN; TABLE indexed", "[08007]"),
+        ("Q BEGIN; SELECT FROM (TABLE checked UNION ALL TABLE checked) c WHERE k = 1", "[08007]"),
+        ("Q BEGIN; TABLE parted", "[08007]"),
+    ];
+    clients.extend(failover.lose_commits_without_id(&reads).await);
     failover.activate();
     assert_outcomes(&mut clients).await;
 }
@@ -207,7 +227,8 @@ async fn a_commit_with_an_unreached_id_or_none_fails() {
 async fn the_commit_of_a_write_without_rows_fails() {
     let failover = Failover::start(true, &format!("{SCHEMA}; {DYNAMIC}")).await;
     failover.promote().await;
-    let mut clients = failover.lose_commits_without_id("Q BEGIN; DELETE FROM t").await;
+    let mut clients =
+        failover.lose_commits_without_id(&[("Q BEGIN; DELETE FROM t", "[40001]<I>")]).await;
     failover.activate();
     assert_outcomes(&mut clients).await;
 }
