@@ -192,6 +192,15 @@ impl RawClient {
         self.replies_until(backend::READY_FOR_QUERY).await
     }
 
+    /// Returns the replies to all batches of a script.
+    async fn replies_to(&mut self, script: &str) -> String {
+        let mut replies = self.replies().await;
+        for _ in 1..script.split('|').filter(|part| part.starts_with(['Q', 'S'])).count() {
+            replies += &self.replies().await;
+        }
+        replies
+    }
+
     async fn run(&mut self, script: &str) -> String {
         self.start(script).await;
         self.replies().await

@@ -48,7 +48,7 @@ async fn lose_host(failover: Failover, cases: &[(&str, &str, &str)]) -> Failover
     failover.activate();
     for (mut client, port, (_, request, expected)) in clients {
         assert_eq!(
-            client.replies().await,
+            client.replies_to(request).await,
             *expected,
             "{request:.80} on {port} of {:?}",
             failover.ports
@@ -72,6 +72,10 @@ async fn harmless_requests_are_resent() {
         ("Q", "P :BEGIN|B|E|P s:TABLE t|B s|E|S", "12C12C<T>"),
         ("Q", "P :BEGIN|B|E|P s:TABLE claims|B s|E|S", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT claim()", "[40001]<E>"),
+        ("Q", "Q BEGIN|Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY", "C<T>C<T>"),
+        ("Q", "P :BEGIN|B|E|P :SET TRANSACTION SNAPSHOT '1-1-1'|B|E|S", "[40001]<E>"),
+        ("Q", "Q SET TRANSACTION READ ONLY; DELETE FROM t", "[08007]"),
+        ("Q BEGIN; SET TRANSACTION READ ONLY", "Q TABLE t", "[40001]<E>"),
         ("Q", "P s:DELETE FROM t|S", "1<I>"),
         ("Q", "Q TABLE t", "TC<I>"),
         ("Q", "Q TABLE totals", "TDC<I>"),

@@ -72,12 +72,28 @@ async fn a_commit_that_was_sent_is_never_reported_as_failed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_does_not_outlive_state_that_a_rollback_keeps() {
     let prepare = "Q PREPARE s AS SELECT pg_advisory_lock_shared(1)";
+    // The proxy cannot read the session's state between these two transactions.
+    let committed = |sql| format!("Q BEGIN; {sql}; COMMIT; BEGIN");
+    let (read, lost) = ("Q TABLE t", "[40001]<E>");
     let cases: [Case<'_>; _] = [
         (&["Q", "Q BEGIN", "Q SELECT pg_try_advisory_lock_shared(1)"], "", "[57P01]"),
         (&["Q", "Q BEGIN", prepare], "", "[57P01]"),
         (&[prepare, "Q BEGIN", "B s|E|S"], "", "[57P01]"),
         (&[prepare, "Q BEGIN", "Q EXPLAIN ANALYZE EXECUTE s"], "", "[57P01]"),
-        (&[prepare, "Q BEGIN", "Q TABLE t"], "Q TABLE t", "[40001]<E>"),
+        (&[prepare, "Q BEGIN", "Q TABLE t"], read, lost),
+        (&["Q", "Q BEGIN", "Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"], read, lost),
+        (&["Q", "Q BEGIN", "P :SET LOCAL search_path = ''|B|E|S"], read, lost),
+        (&["Q", &committed("SET LOCAL ROLE app; SET CONSTRAINTS ALL DEFERRED")], read, lost),
+        (
+            &["Q SET work_mem = '7MB'", "Q BEGIN; SET LOCAL work_mem = '9MB'; COMMIT", "Q"],
+            "Q BEGIN; SELECT WHERE current_setting('work_mem') = '7MB'",
+            "CTDC<T>",
+        ),
+        (&["Q", &committed("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")], "", "[57P01]"),
+        (&["Q", &committed("SET LOCAL jit = off; SET work_mem = '7MB'")], "", "[57P01]"),
+        (&["Q", &committed("SET LOCAL app.tenant = 1")], "", "[57P01]"),
+        (&["Q", &committed("SET local.tenant = 1")], "", "[57P01]"),
+        (&["Q", &committed("SET transaction.tenant = 1")], "", "[57P01]"),
     ];
     check(Failover::start(false, "").await, false, &cases).await;
 }
