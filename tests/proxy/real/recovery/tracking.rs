@@ -16,7 +16,8 @@ async fn check(failover: Failover, is_in_flight: bool, cases: &[Case<'_>]) {
     failover.capture().await;
     for (client, _, (setup, ..)) in &mut clients {
         for batch in &setup[1..] {
-            client.run(batch).await;
+            client.start(batch).await;
+            client.replies_to(batch).await;
         }
     }
     failover.link.cut();
@@ -94,6 +95,8 @@ async fn a_session_does_not_outlive_state_that_a_rollback_keeps() {
         (&["Q", &committed("SET LOCAL app.tenant = 1")], "", "[57P01]"),
         (&["Q", &committed("SET local.tenant = 1")], "", "[57P01]"),
         (&["Q", &committed("SET transaction.tenant = 1")], "", "[57P01]"),
+        (&["Q", "Q DISCARD ALL|Q BEGIN"], read, lost),
+        (&["Q", "Q DISCARD ALL", &committed("SET work_mem = '7MB'")], "", "[57P01]"),
     ];
     check(Failover::start(false, "").await, false, &cases).await;
 }
@@ -136,11 +139,31 @@ async fn a_role_that_the_session_has_left_does_not_return() {
     failover.admin.batch_execute(sql).await.expect(sql);
     until_replayed(&failover.old, &failover.new).await;
     let mut client = RawClient::after(failover.proxy.rw, "Q SET ROLE NONE").await;
+    let state = "Q SET ROLE NONE; SET work_mem = '7MB'|P s:SELECT|S";
+    let mut reset = RawClient::connect(failover.proxy.rw).await;
+    let mut pooled = RawClient::connect(failover.ports[1]).await;
+    for client in [&mut reset, &mut pooled] {
+        client.start(state).await;
+        assert_eq!(client.replies_to(state).await, "CC<I>1<I>");
+    }
+    let mut custom = RawClient::after(failover.proxy.rw, "Q SET app.tenant = 1").await;
     failover.capture().await;
+    let discard = "Q DISCARD ALL|Q BEGIN";
+    for client in [&mut reset, &mut pooled, &mut custom] {
+        client.start(discard).await;
+        assert_eq!(client.replies_to(discard).await, "C<I>C<T>");
+    }
     failover.promote().await;
     failover.activate();
-    until("the session migrates", async || failover.counters().moved == 1).await;
+    assert_eq!(custom.replies().await, "[57P01]");
+    until("the sessions migrate", async || failover.counters().moved >= 2).await;
     assert_eq!(client.run("Q SELECT WHERE current_user = 'app'").await, "TDC<I>");
+    let has_state = "SELECT WHERE current_user = 'app' OR current_setting('work_mem') = '7MB'";
+    assert_eq!(reset.run("Q ROLLBACK").await, "C<I>");
+    assert_eq!(reset.run(&format!("P s:{has_state}|B s|E|S")).await, "12C<I>");
+    // It continues only if the pool has inspected it before its `BEGIN`.
+    let replies = pooled.run(&format!("Q ROLLBACK; {has_state}")).await;
+    assert!(!replies.contains('D'), "{replies}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
