@@ -94,8 +94,7 @@ impl PatroniApi {
     /// Builds a client for `url` and the other members of its cluster.
     pub fn new(url: &Url, credentials: &ApiCredentials) -> Result<Self, Failure> {
         let ApiCredentials { login, authority, identity, is_insecure } = credentials.clone();
-        let invalid =
-            |e| Failure::Usage(format!("could not set up TLS for Patroni: {}", causes(e)));
+        let invalid = |e| tls_failure(causes(e));
         #[allow(deprecated, reason = "the other provider needs CMake and minutes of build")]
         let provider = rustls::crypto::ring::default_provider();
         // Fails only if it is already installed.
@@ -120,8 +119,7 @@ impl PatroniApi {
                     "warning: ctl.insecure is set, so Patroni's host name is not verified",
                 )?;
             }
-            let config = tls_config(&authority, identity.as_deref(), !is_insecure)
-                .map_err(|e| Failure::Usage(format!("could not set up TLS for Patroni: {e}")))?;
+            let config = tls_config(&authority, identity.as_deref(), !is_insecure)?;
             builder = builder.tls_backend_preconfigured(config);
         } else if let Some(pem) = identity {
             builder = builder.identity(Identity::from_pem(pem.as_bytes()).map_err(invalid)?);
@@ -184,12 +182,12 @@ fn tls_config(
     authority: &str,
     identity: Option<&str>,
     checks_name: bool,
-) -> Result<ClientConfig, Box<dyn std::error::Error>> {
-    let trusted =
-        CertificateDer::pem_slice_iter(authority.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+) -> Result<ClientConfig, Failure> {
+    let parse = |pem: &[u8]| CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
+    let trusted = parse(authority.as_bytes()).map_err(tls_failure)?;
     let mut roots = RootCertStore::empty();
     for certificate in &trusted {
-        roots.add(certificate.clone())?;
+        roots.add(certificate.clone()).map_err(tls_failure)?;
     }
     let algorithms = crypto_provider().signature_verification_algorithms.all;
     let builder = tls_config_builder(move |chain, name, now| {
@@ -198,19 +196,19 @@ fn tls_config(
         if trusted.iter().any(|listed| listed[..] == chain.end_entity[..]) {
             return Ok(());
         }
-        let parsed = ParsedCertificate::try_from(chain.end_entity)?;
-        verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &roots,
-            chain.intermediates,
-            now,
-            algorithms,
-        )?;
+        let (parsed, rest) = (ParsedCertificate::try_from(chain.end_entity)?, chain.intermediates);
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, rest, now, algorithms)?;
         if checks_name { verify_server_name(&parsed, name) } else { Ok(()) }
-    })?;
+    })
+    .map_err(tls_failure)?;
     let Some(pem) = identity.map(str::as_bytes) else { return Ok(builder.with_no_client_auth()) };
-    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>()?;
-    Ok(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(pem)?)?)
+    let chain = parse(pem).map_err(tls_failure)?;
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(tls_failure)?;
+    builder.with_client_auth_cert(chain, key).map_err(tls_failure)
+}
+
+fn tls_failure(why: impl std::fmt::Display) -> Failure {
+    Failure::Usage(format!("could not set up TLS for Patroni: {why}"))
 }
 
 /// Accepts `HOST:PORT` and the URL of any endpoint.
