@@ -152,7 +152,9 @@ async fn replace_foreign(
         primary.checkpoint(side.timeout).await?;
         checks::await_archiver(side, primary, backlog_limit).await?;
         // The next check lists these directories, so the pause needs to list only those that change.
-        checked = primary.directory_stamps().await?;
+        if !options.discard_unlogged {
+            checked = primary.directory_stamps().await?;
+        }
         checks::refuse_any(&primary_problems(side, local, primary, options).await?)?;
         if import::checksum_in_cutover(side, local, server, manager.patroni()).await? != imported {
             return Err(Failure::refused(import::CHANGED, ""));
