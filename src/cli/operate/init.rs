@@ -109,30 +109,36 @@ impl InitArgs {
         self.superuser_password = password.map_err(|e| Failure::Usage(e.to_string()))?;
         // New nodes do not use the paths of Patroni's members.
         let unused = (!self.nodes.is_empty()).then_some(Path::new("/"));
-        Ok(match self.patroni.read(self.data_dir.as_deref().or(unused)).await? {
+        match self.patroni.read(self.data_dir.as_deref().or(unused)).await? {
             Some(source) => self.with_source(source),
-            None => self,
-        })
+            None => Ok(self),
+        }
     }
 
-    fn with_source(mut self, mut source: patroni::PatroniCluster) -> Self {
+    fn with_source(mut self, mut source: patroni::PatroniCluster) -> Result<Self, Failure> {
         if self.cluster_name.is_empty() {
             self.cluster_name.clone_from(&source.name);
         }
         let password = source.members.iter().find_map(|m| m.superuser_password.clone());
         self.superuser_password = self.superuser_password.or(password.and_then(Password::new));
+        let follow = !self.nodes.is_empty();
         if self.superuser_password.is_none() {
+            if follow {
+                let message = "new nodes need the password of the role postgres to follow Patroni, \
+                    and no --patroni-config has it";
+                return Err(Failure::refused(message, PASSWORD_HINT));
+            }
             source.notes.insert(format!(
                 "the password of the role postgres is unknown, so `hactl cluster follow` cannot log \
                  in, and `hactl cluster adopt` changes it; {PASSWORD_HINT}"
             ));
         }
-        let follow = !self.nodes.is_empty();
         if follow {
             source.members.clear();
         }
         self.nodes.extend(source.members.iter().map(|m| format!("{}={}", m.name, m.host)));
-        Self { follow, adopt: !follow, closed: !self.open, source: Some(Box::new(source)), ..self }
+        let source = Some(Box::new(source));
+        Ok(Self { follow, adopt: !follow, closed: !self.open, source, ..self })
     }
 
     fn source_member(&self, node: &InitNode) -> Option<&patroni::PatroniMember> {
@@ -178,13 +184,6 @@ struct InitNode {
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     args.initdb.check()?;
-    if args.source.is_some() && args.follow && args.superuser_password.is_none() {
-        return Err(Failure::refused(
-            "new nodes need the password of the role postgres to follow Patroni, and no \
-             --patroni-config has it",
-            PASSWORD_HINT,
-        ));
-    }
     if args.imports() && args.setup.sizing.size().is_some() {
         return Err(Failure::Usage(
             "--memory is for new clusters, and would override the parameters of the existing \

@@ -37,7 +37,7 @@ fn init_with(
         ["init", "--from-patroni=unused"].into_iter().chain(flags.iter().map(String::as_str));
     let args = TestCommand::parse_from(line).args;
     let out = dir.path().join("out");
-    run(&InitArgs { out: out.clone(), ..args }.with_source(source))?;
+    run(&InitArgs { out: out.clone(), ..args }.with_source(source)?)?;
     assert_eq!(std::fs::read_to_string(out.join("db2/superuser.password")).unwrap(), "hunter2\n");
     let load = |name: &str| Config::load(&out.join(name).join("hanode.toml")).unwrap();
     Ok((report, ["db1-example", "db2"].map(load)))
@@ -171,10 +171,10 @@ fn a_missing_superuser_password_is_reported_before_follow() {
         args.superuser_password = password.and_then(|text| Password::new(text.to_owned()));
         args.with_source(source)
     };
-    let error = run(&args(&["--node=n1=10.0.1.1"], None)).unwrap_err();
+    let error = args(&["--node=n1=10.0.1.1"], None).unwrap_err();
     assert!(format!("{error:?}").contains("--superuser-password-file"), "{error:?}");
-    run(&args(&["--node=n1=10.0.1.1"], Some("hunter2"))).unwrap();
-    let report = |password| args(&[], password).source.unwrap().report();
+    run(&args(&["--node=n1=10.0.1.1"], Some("hunter2")).unwrap()).unwrap();
+    let report = |password| args(&[], password).unwrap().source.unwrap().report();
     assert!(report(None).contains("cluster follow"));
     assert!(!report(Some("hunter2")).contains("password"));
 }
