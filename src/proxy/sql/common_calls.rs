@@ -48,7 +48,3 @@ pub(super) const STATELESS_CALLS: &[&str] = &[
     "upper", "using", "values", "var_pop", "var_samp", "varchar", "variance", "varying", "version",
     "websearch_to_tsquery", "when", "where", "width_bucket", "with", "within", "zone",
 ];
-
-pub(super) fn is_common_call(name: &[u8]) -> bool {
-    STATELESS_CALLS.binary_search_by(|known| known.as_bytes().cmp(name)).is_ok()
-}

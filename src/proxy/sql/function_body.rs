@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use quorate_pgwire::sql::{TIME_WORDS, Token, lexers};
 
-use super::common_calls::is_common_call;
 use super::setting_use::{arguments, code_in, contains, is_executor};
 
 /// Words after which a statement of PL/pgSQL begins.
@@ -12,6 +11,16 @@ const SEPARATORS: &[&str] = &[";", "declare", "begin", "then", "else", "loop"];
 /// Functions whose result cannot add code to a statement.
 const QUOTING_FUNCTIONS: &[&str] =
     &["quote_ident", "quote_literal", "quote_nullable", "to_char", "date_part", "extract"];
+/// Keywords and built-in functions with which dynamic SQL is assembled. They add no code of their
+/// own. Each one also hides a user's function of that name, so the list is short.
+#[rustfmt::skip]
+const STRING_BUILDERS: &[&str] = &[
+    "abs", "and", "any", "array", "array_to_string", "as", "case", "cast", "coalesce", "concat",
+    "concat_ws", "current_database", "current_schema", "date_trunc", "else", "format", "from",
+    "greatest", "in", "least", "left", "length", "lower", "lpad", "md5", "not", "now", "nullif",
+    "or", "regexp_replace", "repeat", "replace", "right", "rpad", "rtrim", "split_part", "substr",
+    "substring", "then", "trim", "upper", "when",
+];
 /// Last words of the types whose values cannot add code to a statement.
 const SAFE_TYPES: &[&str] = &[
     "smallint",
@@ -168,11 +177,9 @@ pub(super) fn executes_argument(function: &[u8]) -> bool {
         }
         for pair in body.windows(2) {
             let is_call = pair[1].is("(") && !pair[0].is_any(QUOTING_FUNCTIONS);
-            let is_source = |name: &Vec<u8>| {
-                pair[1].is("alias")
-                    || is_call && (name == b"current_setting" || !is_common_call(name))
-            };
-            data.extend(pair[0].name().map(Vec::from).filter(is_source));
+            if pair[1].is("alias") || is_call && !pair[0].is_any(STRING_BUILDERS) {
+                data.extend(pair[0].name().map(Vec::from));
+            }
         }
         executes(body, data)
     })
