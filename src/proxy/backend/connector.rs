@@ -24,7 +24,9 @@ use tokio_rustls::rustls::{self, RootCertStore};
 
 use super::late_connections::{Answered, LateConnections};
 use crate::auth::credentials::Credentials;
-use crate::auth::login::{FileValuesCache, LoginFailure, server_lost};
+use crate::auth::login::{
+    AuthenticatedBackend, FileValuesCache, LoginFailure, reauthenticate, server_lost,
+};
 use crate::frontend::certificate::Certificate;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -185,6 +187,17 @@ impl BackendConnector {
             },
             _ => Ok(server),
         }
+    }
+
+    /// Opens another session for an authenticated client. The caller sets the deadline.
+    pub(crate) async fn log_in(
+        &self,
+        address: &str,
+        start: &StartupMessage,
+        keys: &Credentials,
+    ) -> Result<AuthenticatedBackend, LoginFailure> {
+        let server = self.connect_as(address, start, keys).await?;
+        reauthenticate(server, start, keys, &self.file_values).await
     }
 
     async fn negotiate_tls(

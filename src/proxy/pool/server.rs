@@ -17,7 +17,7 @@ use super::parameters::ReportedParameters;
 use super::session_state::{BackendState, Isolation};
 use super::slot::{Slot, SlotUsage};
 use crate::auth::credentials::Credentials;
-use crate::auth::login::{self, AuthenticatedBackend, LoginDefaults, LoginFailure, ServerRole};
+use crate::auth::login::{AuthenticatedBackend, LoginDefaults, LoginFailure, ServerRole};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{CancelKey, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -144,10 +144,8 @@ impl NewSession {
     /// Logs in, and checks that the member has the expected role.
     pub(super) async fn open(target: ConnectTarget<'_>) -> Result<Self, LoginFailure> {
         let open = async {
-            let wire =
-                target.connector.connect_as(target.address, target.start, target.keys).await?;
-            let cache = &target.connector.file_values;
-            let authenticated = login::reauthenticate(wire, target.start, target.keys, cache).await;
+            let authenticated =
+                target.connector.log_in(target.address, target.start, target.keys).await;
             if target.epoch.is_some()
                 && authenticated.as_ref().is_err_and(LoginFailure::is_unauthorized)
             {

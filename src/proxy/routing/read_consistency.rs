@@ -25,7 +25,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
 use crate::auth::credentials::Credentials;
-use crate::auth::login;
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -213,10 +212,7 @@ async fn poll_server(
         tracker.demand.lock_unpoisoned().user = None;
         return;
     };
-    let log_in = async {
-        let server = connector.connect_as(&address, start, keys).await?;
-        login::reauthenticate(server, start, keys, &connector.file_values).await
-    };
+    let log_in = connector.log_in(&address, start, keys);
     let mut server = match timeout(RESPONSE_TIMEOUT, log_in).await {
         Ok(Ok(authenticated)) => authenticated.server,
         other => {

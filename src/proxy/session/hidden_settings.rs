@@ -17,7 +17,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::credentials::Credentials;
-use crate::auth::login::{self, LoginFailure, ServerRole};
+use crate::auth::login::{LoginFailure, ServerRole};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -113,10 +113,7 @@ impl Scanner {
         address: &str,
         reads_code_version: bool,
     ) -> Result<Arc<StoredSettings>, LoginFailure> {
-        let server = connector.connect_as(address, &self.startup, &self.keys).await?;
-        let login =
-            login::reauthenticate(server, &self.startup, &self.keys, &connector.file_values);
-        let mut server = login.await?.server;
+        let mut server = connector.log_in(address, &self.startup, &self.keys).await?.server;
         let stored = self.scan(&mut server).await;
         if reads_code_version {
             self.scans.refresh_code_version(&mut server, true).await?;

@@ -370,9 +370,7 @@ async fn log_in_again(
 ) -> Result<login::AuthenticatedBackend, LoginFailure> {
     let mut startup = startup.clone();
     loop {
-        let server = port.connector.connect_as(address, &startup, keys).await?;
-        let mut backend =
-            login::reauthenticate(server, &startup, keys, &port.connector.file_values).await?;
+        let mut backend = port.connector.log_in(address, &startup, keys).await?;
         if backend.role != role {
             let reason = "the server does not accept writes yet";
             return Err(LoginFailure::TryNextServer(reason.to_owned()));

@@ -12,7 +12,7 @@ use quorate_pgwire::protocol::frontend;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use crate::auth::login::{self, ServerRole};
+use crate::auth::login::ServerRole;
 use crate::message_stream::MessageStream;
 use crate::routing::cluster::RouteSnapshot;
 use crate::routing::read_consistency::parse_lsn;
@@ -141,10 +141,7 @@ pub(super) async fn last_replayed(
     address: &str,
     migration: &MigrationState,
 ) -> Option<u64> {
-    let server =
-        port.connector.connect_as(address, &migration.startup, &migration.keys).await.ok()?;
-    let cache = &port.connector.file_values;
-    let login = login::reauthenticate(server, &migration.startup, &migration.keys, cache);
+    let login = port.connector.log_in(address, &migration.startup, &migration.keys);
     let mut server = login.await.ok()?.server;
     let lsn = replay_lsn(&mut server).await;
     let _ = server.send(&message(frontend::TERMINATE, b"")).await;
