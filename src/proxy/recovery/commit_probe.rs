@@ -60,7 +60,7 @@ pub(crate) enum CommitProgress {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SentCommit {
     pub(super) xid: Option<u64>,
-    /// The identifiers in the transaction's statements. [`CommitProbe::interrupt`] adds them.
+    /// The identifiers in the transaction's statements. `None` if some are unknown.
     pub(super) names: Option<BTreeSet<Vec<u8>>>,
     pub(super) began: Option<Instant>,
     /// The replies that the client lacks if the commit succeeds.
@@ -92,7 +92,8 @@ struct Batch {
     /// The numbers of unanswered messages before the probe, and of the probe.
     unanswered: usize,
     unanswered_probe: usize,
-    commit: Option<SentCommit>,
+    /// The ID and the replies of a [`SentCommit`], once the probe has found the former.
+    commit: Option<(Option<u64>, Vec<u8>)>,
     is_sent: bool,
     /// The probe's error. It replaces the reply `ROLLBACK`, which clients take for a success.
     error: Option<Vec<u8>>,
@@ -214,8 +215,8 @@ impl CommitProbe {
             Phase::Committing => {
                 // Earlier replies would be lost with the commit guard's.
                 batch.commit.take_if(|_| self.is_suspended);
-                if let Some(commit) = batch.commit.as_mut().filter(|c| c.replies.is_empty()) {
-                    commit.replies.clone_from(&self.held);
+                if let Some((_, replies)) = batch.commit.as_mut().filter(|c| c.1.is_empty()) {
+                    replies.clone_from(&self.held);
                 }
                 batch.continue_commit(tag, body)
             }
@@ -265,12 +266,7 @@ impl CommitProbe {
                     [] => Some(None),
                     _ => str::from_utf8(value).ok()?.parse().ok().map(Some),
                 });
-                self.batch.commit = xid.map(|xid| SentCommit {
-                    xid,
-                    names: None,
-                    began: self.began,
-                    replies: Vec::new(),
-                });
+                self.batch.commit = xid.map(|xid| (xid, Vec::new()));
             }
             backend::ERROR_RESPONSE if self.batch.in_block => {
                 self.batch.error = Some(self.probe_error(body))
@@ -335,8 +331,9 @@ impl CommitProbe {
     pub(crate) fn interrupt(&mut self) -> CommitProgress {
         (self.held, self.splits_message) = (Vec::new(), false);
         match std::mem::take(&mut self.batch) {
-            Batch { is_sent: true, commit: Some(commit), .. } => {
-                CommitProgress::Sent(SentCommit { names: self.names.all(), ..commit })
+            Batch { is_sent: true, commit: Some((xid, replies)), .. } => {
+                let (names, began) = (self.names.all(), self.began);
+                CommitProgress::Sent(SentCommit { xid, names, began, replies })
             }
             Batch {
                 in_block: false,
@@ -424,8 +421,8 @@ impl Batch {
             frontend::SYNC if self.has_executed => ready(),
             _ => return false,
         };
-        if let Some(commit) = &mut self.commit {
-            commit.replies.extend(replies);
+        if let Some((_, predicted)) = &mut self.commit {
+            predicted.extend(replies);
         }
         if matches!(tag, frontend::QUERY | frontend::SYNC) {
             (self.phase, self.is_sent) = (Phase::Finishing, true);
