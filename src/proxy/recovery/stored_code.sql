@@ -1,6 +1,7 @@
 -- Follows the given roots, and the code that needs no name, to everything that they can run.
 -- A row is a relation or a function by `id`, an expression tree or a name by `source`, or a finding.
--- It `is_own` if it was reached from an extension's own operator, cast, type or access method.
+-- A `planned` tree is only simplified by the planner, and an `inlined` function is only expanded.
+-- A row `is_own` if it was reached from an extension's own operator, cast, type or access method.
 WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
   SELECT classid, objid, extname FROM pg_depend JOIN pg_extension e ON e.oid = refobjid
   WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
@@ -42,8 +43,26 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
     UNION ALL SELECT 'relid', inhrelid, '' FROM pg_inherits
       WHERE r.kind = 'relid' AND (SELECT relhassubclass FROM pg_class WHERE oid = r.id) AND inhparent = r.id
     UNION ALL SELECT 'volatile', 0, '' FROM pg_foreign_table WHERE r.kind = 'relid' AND ftrelid = r.id
+    UNION ALL SELECT 'planned', 0, tree FROM (
+      SELECT concat(indexprs, indpred) FROM pg_index WHERE indrelid = r.id
+      UNION ALL SELECT conbin::text FROM pg_constraint WHERE conrelid = r.id
+      UNION ALL SELECT to_jsonb(s) ->> 'stxexprs' FROM pg_statistic_ext s WHERE stxrelid = r.id
+      UNION ALL SELECT (SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = relid) FROM pg_partition_ancestors(r.id)
+    ) expression(tree) WHERE r.kind = 'relid' AND tree ~ ':funcid [0-9]{5}'
+    -- The planner runs an immutable function of constants. An argument is certainly none if only built-in
+    -- functions, operators and casts lie between it and a column, and no NULL can replace their result.
+    UNION ALL SELECT CASE WHEN m[1] = 'funcid' OR r.source ~ ':constisnull true' THEN 'constant_call' ELSE 'column_call' END, m[2]::oid, ''
+      FROM regexp_matches(regexp_replace(r.source,
+        ':funcid(?=([^{}]|[{]CONST [^{}]*[}]|[{](FUNCEXPR :funcid|OPEXPR :opno) [0-9]{1,4} |[{](RELABELTYPE|COERCEVIAIO) )*[{]VAR )',
+        ':column_call', 'g'), ':(funcid|column_call) ([0-9]+)', 'g') m
+      WHERE r.kind = 'planned'
+    UNION ALL SELECT part.* FROM pg_proc p, LATERAL (
+      SELECT 'funcid', p.oid, '' WHERE r.kind = 'constant_call' AND provolatile = 'i'
+      UNION ALL SELECT 'inlined', p.oid, '' WHERE prolang = 14
+      UNION ALL SELECT 'planned', 0, proargdefaults::text
+    ) part WHERE r.kind IN ('constant_call', 'column_call') AND r.id >= 16384 AND p.oid = r.id
     UNION ALL SELECT part.* FROM pg_proc p JOIN pg_language l ON l.oid = prolang, LATERAL (
-      SELECT 'volatile', 0::oid, '' WHERE provolatile = 'v' AND NOT (p.oid < 16384
+      SELECT 'volatile', 0::oid, '' WHERE provolatile = 'v' AND r.kind <> 'inlined' AND NOT (p.oid < 16384
         AND proname IN ('clock_timestamp', 'current_query', 'gen_random_uuid', 'pg_is_in_recovery', 'pg_sleep', 'random',
           'timeofday', 'timezone', 'uuidv4', 'uuidv7'))
       UNION ALL SELECT 'notifies', 0, '' WHERE prosrc = 'pg_notify'
@@ -76,7 +95,7 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
             SELECT FROM (SELECT proname FROM pg_proc UNION ALL SELECT relname FROM pg_class WHERE relkind NOT IN ('i', 'I'))
               object(name) WHERE name !~ '^[A-Za-z_][A-Za-z0-9_$]*$'))
       ) definition WHERE p.oid >= 16384 AND p.oid NOT IN (SELECT id FROM known WHERE NOT runs_sql)
-    ) part WHERE r.kind IN ('funcid', 'aggfnoid', 'winfnoid') AND r.id NOT IN (SELECT id FROM trusted) AND p.oid = r.id
+    ) part WHERE r.kind IN ('funcid', 'aggfnoid', 'winfnoid', 'inlined') AND r.id NOT IN (SELECT id FROM trusted) AND p.oid = r.id
   ) part(kind, id, source)
 )
 SELECT FROM reached WHERE kind IN ('unreadable', '{finding}')
