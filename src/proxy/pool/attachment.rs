@@ -330,7 +330,8 @@ impl<'a> Attachment<'a> {
     fn open_request(&mut self) {
         let PooledClient { request, session, .. } = &mut *self.client;
         if !request.is_open {
-            request.open(self.exchange.status != transaction_status::IDLE, session.trace.is_dirty);
+            let in_transaction = self.exchange.status != transaction_status::IDLE;
+            request.open(in_transaction, session.trace.outlasts_transaction);
             session.statements.checkpoint();
         }
     }

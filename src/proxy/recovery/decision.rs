@@ -36,7 +36,7 @@ pub(super) struct RequestFacts {
     pub(super) is_aborted: bool,
     /// Whether it may call a function whose effects no rollback undoes, such as `dblink_exec`.
     pub(super) calls_code: bool,
-    /// Whether it plans and runs no statement other than `BEGIN`.
+    /// Whether it plans and runs no statement other than `BEGIN` and the like.
     pub(super) is_trivial: bool,
     /// Whether it continues a transaction block.
     pub(super) in_transaction: bool,

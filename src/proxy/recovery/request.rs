@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::{backend, frontend};
-use quorate_pgwire::sql::{NAME_MAX, split_cstring};
+use quorate_pgwire::sql::{Lexer, NAME_MAX, split_cstring};
 use tokio::time::Instant;
 
 use crate::message_stream::messages;
@@ -17,6 +17,13 @@ use crate::sql::statement_kind::StatementKind;
 pub(crate) const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of the buffer that an idle session keeps.
 pub(crate) const IDLE_BYTES_MAX: usize = 512;
+
+/// The tokens of the modes in `SET TRANSACTION`.
+#[rustfmt::skip]
+const TRANSACTION_MODES: &[&str] = &[
+    ",", "committed", "deferrable", "isolation", "level", "not", "only", "read", "repeatable",
+    "serializable", "uncommitted", "write",
+];
 
 /// A session's prepared statements.
 pub(crate) trait StatementTexts {
@@ -172,6 +179,13 @@ fn encoded_len<'a>(messages: impl Iterator<Item = (u8, &'a [u8])>) -> usize {
     messages.map(|(_, body)| HEADER_BYTES + body.len()).sum()
 }
 
+/// Checks for a `SET TRANSACTION` that does only what `BEGIN` can, and nothing else.
+fn sets_transaction_modes(text: &[u8]) -> bool {
+    let mut tokens = Lexer::new(text, false);
+    ["set", "transaction"].iter().all(|word| tokens.next().is_some_and(|token| token.is(word)))
+        && tokens.skip_while(|token| token.is_any(TRANSACTION_MODES)).all(|token| token.is(";"))
+}
+
 /// The possible effects of a request, derived from its text.
 #[derive(Debug, Default)]
 pub(crate) struct RequestEffect {
@@ -183,7 +197,7 @@ pub(crate) struct RequestEffect {
     pub(super) names: BTreeSet<Vec<u8>>,
     /// Whether one of those reads runs outside a transaction block, and so commits such effects.
     pub(super) commits_read: bool,
-    /// Whether it plans and runs no statement other than `BEGIN`.
+    /// Whether it plans and runs no statement other than `BEGIN` and the like.
     pub(super) is_trivial: bool,
     /// The number of ReadyForQuery messages that answer it.
     pub(super) batches: usize,
@@ -204,6 +218,9 @@ impl RequestEffect {
     }
 
     fn run(&mut self, text: &[u8]) -> Option<()> {
+        if sets_transaction_modes(text) {
+            return Some(());
+        }
         let (kind, effect) = (StatementKind::of(text), StatementEffect::from_text(text));
         self.is_trivial &=
             matches!(kind, StatementKind::Empty | StatementKind::Begin { is_alone: true });

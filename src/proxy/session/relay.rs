@@ -426,7 +426,7 @@ impl Relay {
         }
         if let Some(tracker) = tracker {
             if protocol.is_busy() {
-                self.request.open(protocol.in_transaction(), tracker.is_dirty);
+                self.request.open(protocol.in_transaction(), tracker.outlasts_transaction);
                 self.request.sent(bytes);
             }
             self.assembler.feed(bytes, |tag, body, is_whole| {
@@ -630,7 +630,7 @@ impl Relay {
             QueryProgress::Complete => Ok(()),
             QueryProgress::Described(types) => Err(RelayEvent::Described(types)),
             QueryProgress::State(rows) => {
-                self.tracker.iter_mut().for_each(|trace| trace.is_dirty = false);
+                self.tracker.iter_mut().for_each(|trace| trace.set_dirty(false));
                 (self.is_change_reported, self.is_state_query_due) = (false, false);
                 Err(RelayEvent::StateQueried(rows))
             }
@@ -643,12 +643,15 @@ impl Relay {
 
     /// Checks whether the session state may have changed since it was last queried.
     pub(crate) fn is_state_dirty(&self) -> bool {
-        self.has_unknown_state() || self.statements.has_changed
+        self.tracker.as_ref().is_some_and(|trace| trace.is_dirty)
+            || self.statements.is_uncertain
+            || self.statements.has_changed
     }
 
     /// Checks whether the session may have state that only a query would reveal.
     pub(crate) fn has_unknown_state(&self) -> bool {
-        self.tracker.as_ref().is_some_and(|trace| trace.is_dirty) || self.statements.is_uncertain
+        self.tracker.as_ref().is_some_and(|trace| trace.outlasts_transaction)
+            || self.statements.is_uncertain
     }
 
     /// Checks that no request is outstanding and no message is partly forwarded.

@@ -29,6 +29,9 @@ pub(crate) struct SessionTracker {
     /// Whether the state may have changed since it was last queried. Parse and Close do not count,
     /// because the caller keeps track of their statements.
     pub(crate) is_dirty: bool,
+    /// Whether such a change may remain after its transaction. If not, the session can lose its
+    /// server before that query.
+    pub(crate) outlasts_transaction: bool,
     /// Whether such a change may remain even if its transaction is rolled back.
     pub(crate) outlasts_rollback: bool,
     /// Names of custom settings, which the server does not list.
@@ -119,7 +122,8 @@ impl SessionTracker {
     }
 
     fn function_call(&mut self, body: &[u8]) {
-        (self.is_dirty, self.may_commit) = (true, true);
+        self.set_dirty(true);
+        self.may_commit = true;
         match body.first_chunk().copied().map(u32::from_be_bytes) {
             Some(SET_CONFIG) => self.names.computes_name = true,
             Some(SETSEED) => self.names.sets_seed = true,
@@ -128,6 +132,10 @@ impl SessionTracker {
             _ => self.names.mentions.insert(Key::ANYTHING, false),
         }
         self.check_names();
+    }
+
+    pub(crate) fn set_dirty(&mut self, is_dirty: bool) {
+        (self.is_dirty, self.outlasts_transaction) = (is_dirty, is_dirty);
     }
 
     /// Records that the session's state is known again.
@@ -233,6 +241,7 @@ impl SessionTracker {
     fn apply(&mut self, effect: StatementEffect) {
         self.names.mentions.ran_prepared |= effect.executes;
         self.is_dirty |= effect.changes_session;
+        self.outlasts_transaction |= effect.outlasts_transaction;
         self.outlasts_rollback |= effect.outlasts_rollback;
         self.is_seeded |= effect.seeds;
         self.read_earlier_sequence |= effect.reads_sequence && !self.advanced_sequence;

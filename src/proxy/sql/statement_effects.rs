@@ -6,10 +6,11 @@
 
 use std::ops::BitOrAssign;
 
-use quorate_pgwire::sql::{lexers, whitespace_len};
+use quorate_pgwire::sql::{Token, has_escaped_name, lexers, whitespace_len};
 
 use super::common_calls::STATELESS_CALLS;
 use super::footprint::starts_insert;
+use super::setting_use::split_target;
 
 /// First keywords of statements that change at most data, never session state. Sorted.
 const STATELESS_COMMANDS: &[&str] = &[
@@ -62,11 +63,18 @@ pub(super) const BINDS_BACKEND: &[&str] = &[
 const LASTING_CALL_PREFIXES: &[&str] =
     &["dblink_connect", "pg_advisory_lock", "pg_try_advisory_lock"];
 
+/// First words after `SET LOCAL` that count as a lasting change. A seed is one, and so may be the
+/// encoding of a statement that is prepared meanwhile. `SESSION AUTHORIZATION` also changes the role.
+const NEVER_LOCAL: [&str; 5] =
+    ["client_encoding", "names", "seed", "session", "session_authorization"];
+
 /// Possible effects of a query string beyond reading and writing data.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StatementEffect {
     /// May change session state.
     pub(crate) changes_session: bool,
+    /// Such a change may remain after its transaction, unlike that of `SET LOCAL`.
+    pub(super) outlasts_transaction: bool,
     /// May commit, explicitly or by running a statement in autocommit after a rollback.
     pub(crate) commits: bool,
     /// May roll back, so that the following statements run outside the transaction.
@@ -95,6 +103,7 @@ impl BitOrAssign for StatementEffect {
     fn bitor_assign(&mut self, other: Self) {
         *self = Self {
             changes_session: self.changes_session | other.changes_session,
+            outlasts_transaction: self.outlasts_transaction | other.outlasts_transaction,
             commits: self.commits | other.commits,
             rolls_back: self.rolls_back | other.rolls_back,
             reads_sequence: self.reads_sequence | other.reads_sequence,
@@ -118,7 +127,7 @@ impl StatementEffect {
         let (mut expects_name, mut is_name) = (false, false);
         let (mut updates, mut inserts) = (false, false);
         let (mut names_setting, mut may_execute, mut has_code) = (false, false, false);
-        let mut may_select_into = false;
+        let (mut may_select_into, mut has_set) = (false, false);
         for word in words(text) {
             // Between the quoted parts of one name.
             if word.text == b"." {
@@ -134,7 +143,8 @@ impl StatementEffect {
                 let commits = ["commit", "end", "prepare"].iter().any(|first| word.is(first));
                 effect.commits |= commits || effect.rolls_back;
                 effect.rolls_back |= word.is("rollback") || word.is("abort");
-                effect.changes_session |= !word.is_in(STATELESS_COMMANDS);
+                has_set |= word.is("set");
+                effect.changes_session |= !word.is("set") && !word.is_in(STATELESS_COMMANDS);
                 updates = false;
                 effect.advances_sequence |= std::mem::replace(&mut inserts, word.is("insert"));
                 effect.names_statements |= word.is("prepare") || word.is("deallocate");
@@ -169,6 +179,8 @@ impl StatementEffect {
         }
         effect.advances_sequence |= inserts;
         effect.changes_session |= effect.executes || may_select_into && selects_into(text);
+        effect.outlasts_transaction = effect.changes_session || has_set && has_lasting_set(text);
+        effect.changes_session |= has_set;
         effect.outlasts_rollback |= effect.binds_backend || effect.loads_library;
         effect
     }
@@ -186,12 +198,30 @@ impl StatementEffect {
             true => Self::from_text(text),
             false => Self {
                 changes_session: true,
+                outlasts_transaction: true,
                 commits: true,
                 outlasts_rollback: true,
                 ..Self::from_text(text)
             },
         }
     }
+}
+
+/// Checks for a `SET` statement whose effect may remain after its transaction.
+fn has_lasting_set(text: &[u8]) -> bool {
+    let is_lasting = |statement: &[Token<'_>]| match statement {
+        [command, rest @ ..] if command.is("set") => {
+            let (is_local, name, _) = split_target(rest);
+            let is_among = |names: &[&str]| names.iter().any(|known| known.as_bytes() == name);
+            // Even a local value defines a custom setting for the rest of the session.
+            let may_be_custom = name.contains(&b'.') || !name.is_ascii() || has_escaped_name(rest);
+            may_be_custom
+                || is_among(&NEVER_LOCAL)
+                || !(is_local || is_among(&["constraints", "transaction"]))
+        }
+        _ => false,
+    };
+    lexers(text).any(|lexer| Vec::from_iter(lexer).split(|token| token.is(";")).any(is_lasting))
 }
 
 /// Checks for `SELECT INTO`, whose table is temporary if `search_path` begins with `pg_temp`.
@@ -404,6 +434,31 @@ mod tests {
             "UPDATE pg_settings SET setting = '1MB' WHERE name = 'work_mem'",
         ] {
             assert!(changes_session(text.as_bytes()), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_some_settings_end_with_their_transaction() {
+        for (text, is_lasting) in [
+            ("BEGIN; set transaction read only; UPDATE t SET a = 1", false),
+            ("SET SESSION TRANSACTION SNAPSHOT '1-1-1'", false),
+            ("SET CONSTRAINTS public.c IMMEDIATE", false),
+            ("/* why */ SET LOCAL TIME ZONE 1.5; SET LOCAL \"role\" = a", false),
+            ("SET LOCAL jit = off; SELECT own()", true),
+            ("SET LOCAL a = '\\''; SET b = 1 --'", true),
+            ("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY", true),
+            ("SET LOCAL SESSION AUTHORIZATION a", true),
+            ("SET LOCAL \"Seed\" = 0", true),
+            ("SET LOCAL NAMES 'LATIN1'", true),
+            ("SET LOCAL \"a.b\" = 1", true),
+            ("SET LOCAL U&\"a\\002eb\" = 1", true),
+            ("SET local . a = 1", true),
+            ("SET constraints /* */ .a = 1", true),
+            ("SET transaction_timeout = 1", true),
+        ] {
+            let effect = StatementEffect::from_text(text.as_bytes());
+            assert!(effect.changes_session, "{text}");
+            assert_eq!(effect.outlasts_transaction, is_lasting, "{text}");
         }
     }
 

@@ -193,7 +193,8 @@ impl Attachment<'_> {
         }
         session.trace.mark_captured();
         session.was_inspected = !is_unchanged;
-        (session.trace.is_dirty, self.exchange.observed) = (false, Default::default());
+        session.trace.set_dirty(false);
+        self.exchange.observed = Default::default();
         (self.uninspected_since, self.is_inspection_due) = (None, false);
         self.server.slot.pool.counters.count_transactions(std::mem::take(&mut self.transactions));
         Ok(())

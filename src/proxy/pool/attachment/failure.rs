@@ -264,7 +264,7 @@ impl Attachment<'_> {
             effect: request
                 .effect(&is_current.then_some(&session.statements))
                 .filter(|effect| !effect.hides_commit(Some(&session.trace))),
-            is_dirty: session.trace.is_dirty,
+            is_dirty: session.trace.outlasts_transaction,
             client: ClientLink {
                 request,
                 stream: &mut wire.stream,
@@ -291,7 +291,7 @@ impl Attachment<'_> {
                 client.needs_primary = true;
             }
             Recovery::Committed => {
-                self.exchange.observed.has_lasting_change |= session.trace.is_dirty
+                self.exchange.observed.has_lasting_change |= session.trace.outlasts_transaction
             }
             Recovery::Failed { in_transaction } => self.is_movable &= !in_transaction,
         }

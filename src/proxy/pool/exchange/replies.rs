@@ -233,7 +233,7 @@ impl Exchange {
             (request, backend::READY_FOR_QUERY) if request.ends_batch() => {
                 self.status = *body.first()?;
                 self.observed.has_lasting_change |=
-                    self.status == transaction_status::IDLE && session.trace.is_dirty;
+                    self.status == transaction_status::IDLE && session.trace.outlasts_transaction;
                 if matches!(request, PendingRequest::Query) && session.statements.get(b"").is_some()
                 {
                     session.statements.set(b"", None);
@@ -293,7 +293,7 @@ impl Exchange {
         backend.has_mixed_plans |= session.trace.names.is_changing_constants && tag != b"SET";
         match tag {
             [b'S', b'E', b'L', ..] | [b'U', b'P', ..] | b"BEGIN" => {}
-            b"COMMIT" => self.observed.has_lasting_change |= session.trace.is_dirty,
+            b"COMMIT" => self.observed.has_lasting_change |= session.trace.outlasts_transaction,
             [b'I', b'N', ..] => {
                 (self.observed.insert, session.trace.advanced_sequence) = (true, true)
             }

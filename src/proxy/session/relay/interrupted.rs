@@ -56,7 +56,7 @@ impl Relay {
             self.tracker.as_mut().filter(|_| recovery != Recovery::Unknown)
         {
             // As far as the client can tell, the request has never run.
-            tracker.is_dirty = was_dirty;
+            tracker.set_dirty(was_dirty);
         }
         self.statements.discard_pending();
         if recovery == Recovery::Unknown {
