@@ -141,6 +141,8 @@ impl InterruptedSession<'_> {
             CommitProgress::Sent(_) => Some(Answer::failure(error, 1, false, false)),
             CommitProgress::NotSent => Some(Answer::failure(error, 0, true, false)),
             CommitProgress::Untracked => effect
+                // The client would retry its transaction with the state of the session's last user.
+                .filter(|e| !e.discards)
                 // It is not known how many batches of a pipeline have been answered.
                 .filter(|e| !log.has_replied || e.batches + usize::from(e.is_unfinished) == 1)
                 .map(|e| Answer::failure(error, e.batches, e.is_unfinished, e.ends_in_transaction)),

@@ -112,6 +112,20 @@ impl SessionState {
         state
     }
 
+    /// Whether the record has nothing that `DISCARD ALL` would change.
+    pub(super) fn is_login_state(&self) -> bool {
+        let is_from_startup = |(name, value): &(Vec<u8>, Vec<u8>)| {
+            self.startup.values().any(|(own, initial)| {
+                name.eq_ignore_ascii_case(own.as_bytes()) && value == initial.as_bytes()
+            })
+        };
+        self.settings.iter().chain(&self.custom_settings).all(is_from_startup)
+            && self.role.is_none()
+            && self.channels.is_empty()
+            && !self.has_login_settings
+            && self.statements.names().next().is_none()
+    }
+
     /// Returns a reason to keep the connection that the proxy's own record shows.
     pub(super) fn sticky_reason(&self) -> Option<PinReason> {
         let reasons = [

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::message_stream::messages;
 use crate::routing::read_classifier::{self, ReadClass};
-use crate::sql::session_tracker::SessionTracker;
+use crate::sql::session_tracker::{DISCARD_ALL, SessionTracker};
 use crate::sql::statement_effects::StatementEffect;
 use crate::sql::statement_kind::StatementKind;
 
@@ -199,6 +199,8 @@ pub(crate) struct RequestEffect {
     pub(super) commits_read: bool,
     /// Whether it plans and runs no statement other than `BEGIN` and the like.
     pub(super) is_trivial: bool,
+    /// Whether it runs `DISCARD ALL`.
+    pub(super) discards: bool,
     /// The number of ReadyForQuery messages that answer it.
     pub(super) batches: usize,
     /// Whether a further batch still lacks its Sync.
@@ -218,7 +220,8 @@ impl RequestEffect {
     }
 
     fn run(&mut self, text: &[u8]) -> Option<()> {
-        if sets_transaction_modes(text) {
+        self.discards |= text == DISCARD_ALL;
+        if text == DISCARD_ALL || sets_transaction_modes(text) {
             return Some(());
         }
         let (kind, effect) = (StatementKind::of(text), StatementEffect::from_text(text));

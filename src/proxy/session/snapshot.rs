@@ -238,9 +238,16 @@ impl SessionSnapshot {
         self.statements.iter().flat_map(parse_message).collect()
     }
 
-    /// Applies the changes to prepared statements since the capture. Returns `None` if a statement
-    /// is not UTF-8.
+    /// Applies `DISCARD ALL` and the changes to prepared statements since the capture. Returns `None`
+    /// if the result is unknown, or if a statement is not UTF-8.
     pub(super) fn set_statements(&mut self, statements: &ParsedStatements) -> Option<()> {
+        if statements.has_discarded {
+            // A new login would lack the emptied custom settings, and have a trigger's state again.
+            if self.has_login_trigger || self.settings.iter().any(|(name, _)| name.contains('.')) {
+                return None;
+            }
+            (self.settings, self.role, self.channels) = (Vec::new(), None, Vec::new());
+        }
         if statements.has_deallocated {
             self.sql.clear();
         }

@@ -12,9 +12,19 @@ use crate::backend::own_query::OwnQuery;
 use crate::message_stream::messages;
 use crate::recovery::{IDLE_BYTES_MAX, REQUEST_BYTES_MAX, StatementTexts};
 use crate::session::described_types::DescribedTypes;
+use crate::sql::session_tracker::DISCARD_ALL;
 
 /// A query, and its command tag. It is tracked here because psycopg sends it after each rollback.
 pub(super) const DEALLOCATE_ALL: &[u8] = b"DEALLOCATE ALL\0";
+
+fn is_discard(body: &[u8]) -> bool {
+    split_cstring(body).0 == DISCARD_ALL
+}
+
+/// Checks whether a query or a command tag removes all statements.
+fn deallocates(body: &[u8]) -> bool {
+    body == DEALLOCATE_ALL || is_discard(body)
+}
 
 #[derive(Debug, Default)]
 pub(super) struct ParsedStatements {
@@ -31,6 +41,8 @@ pub(super) struct ParsedStatements {
     pub(super) has_changed: bool,
     /// Whether the statements from SQL `PREPARE` are gone since then.
     pub(super) has_deallocated: bool,
+    /// Whether the rest of that state is gone too, after `DISCARD ALL`.
+    pub(super) has_discarded: bool,
     /// Whether only that query can tell which statements exist.
     pub(super) is_uncertain: bool,
     pub(super) described: DescribedTypes,
@@ -49,7 +61,7 @@ impl ParsedStatements {
         self.described.sent(tag, body);
         let body = match tag {
             frontend::PARSE | frontend::CLOSE => body,
-            frontend::QUERY if body == DEALLOCATE_ALL => body,
+            frontend::QUERY if deallocates(body) => body,
             // It destroys the unnamed statement.
             frontend::QUERY if !self.unnamed.is_empty() || !self.pending.is_empty() => b"",
             _ => return,
@@ -68,7 +80,7 @@ impl ParsedStatements {
         self.described.received(tag, body);
         self.confirmed += usize::from(
             matches!(tag, backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE)
-                || (tag, body) == (backend::COMMAND_COMPLETE, DEALLOCATE_ALL),
+                || tag == backend::COMMAND_COMPLETE && deallocates(body),
         );
     }
 
@@ -86,8 +98,9 @@ impl ParsedStatements {
             let (name, source) = match (tag, split_cstring(body)) {
                 (frontend::CLOSE, ([target::STATEMENT, name @ ..], _)) => (name, &[][..]),
                 (frontend::CLOSE, _) => continue,
-                (frontend::QUERY, _) if body == DEALLOCATE_ALL => {
+                (frontend::QUERY, _) if deallocates(body) => {
                     (self.has_changed, self.has_deallocated) = (true, true);
+                    self.has_discarded |= is_discard(body);
                     self.is_uncertain |= !have_succeeded;
                     self.named.clear();
                     self.unnamed.clear();

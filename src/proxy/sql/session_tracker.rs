@@ -18,6 +18,9 @@ use crate::sql::stored_settings::{LOCK_FUNCTIONS, SETSEED};
 /// Why a session with a random seed cannot move. No query returns the generator's state.
 pub(crate) const SEEDED: &str = "it has set a random seed";
 
+/// A query as Npgsql sends it for each use of a pooled connection, and its command tag.
+pub(crate) const DISCARD_ALL: &[u8] = b"DISCARD ALL";
+
 /// The OID of `set_config`.
 const SET_CONFIG: u32 = 2078;
 /// The lowest OID of a user-defined object.
@@ -149,7 +152,9 @@ impl SessionTracker {
     pub(crate) fn query(&mut self, text: &[u8], effect: StatementEffect) {
         self.last_statement.query(text);
         self.scan_text(text, effect, None);
-        let effect = self.with_executed(text, effect);
+        let mut effect = self.with_executed(text, effect);
+        // Its result is known, and the caller sees in the replies whether it has run.
+        effect.outlasts_transaction &= split_cstring(text).0 != DISCARD_ALL;
         self.apply(effect);
         self.run(effect);
     }

@@ -298,6 +298,8 @@ impl Exchange {
                 (self.observed.insert, session.trace.advanced_sequence) = (true, true)
             }
             b"DEALLOCATE ALL" | b"DISCARD ALL" => {
+                self.observed.has_lasting_change |=
+                    tag == b"DISCARD ALL" && !session.is_login_state();
                 let names: Vec<Box<[u8]>> = session.statements.names().map(Into::into).collect();
                 names.iter().for_each(|name| session.statements.set(name, None));
                 backend.statements.clear();
