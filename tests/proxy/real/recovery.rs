@@ -18,7 +18,7 @@ use crate::sessions::{RawClient, until_backends};
 /// A network path to a server. Once cut, it swallows requests and closes nothing, like a lost host.
 struct Link {
     endpoint: ServerEndpoint,
-    /// Once cut, the number of established connections on which a request has arrived.
+    /// Once cut, the number of established connections on which a client's request has arrived.
     swallowed: watch::Sender<Option<usize>>,
     /// Whether new connections get a response.
     accepts: watch::Sender<bool>,
@@ -73,7 +73,12 @@ impl Link {
             _ = state.wait_for(Option::is_some) => {}
             _ = relay => return Ok(()),
         }
-        if client.read_u8().await? != frontend::TERMINATE && is_established {
+        let mut request = Vec::with_capacity(1024);
+        client.read_buf(&mut request).await?;
+        // The proxy polls the LSN for `auto_port`, which must not stand in for a client's request.
+        let is_poll = String::from_utf8_lossy(&request).contains("pg_current_wal_insert_lsn");
+        if is_established && !is_poll && request.first().is_some_and(|t| *t != frontend::TERMINATE)
+        {
             swallowed.send_modify(|count| *count = count.map(|count| count + 1));
         }
         client.read_to_end(&mut Vec::new()).await.map(drop)
