@@ -383,6 +383,16 @@ async fn a_reader_survives_a_standby_that_terminates_it_and_is_then_lost() {
     until_backends(&admin, 0, "usename = 'app'").await;
     proxy.set_routes(routes(failover.new.endpoint()));
     assert_eq!(reader.run("Q SELECT 1").await, "TDC<I>");
+
+    // During an upgrade, an unanswered Parse must not hide a `DISCARD ALL` that has run.
+    let mut reset = RawClient::connect(proxy.ro).await;
+    reset.start("Q DISCARD ALL|Q BEGIN|Q SELECT pg_sleep(600)|P :SELECT|S").await;
+    assert_eq!([reset.replies().await, reset.replies().await], ["C<I>", "C<T>"]);
+    until_backends(&admin, 1, "wait_event = 'PgSleep'").await;
+    let upgrade_pause = Some(Duration::from_secs(600));
+    proxy.set_routes(ClusterRoutes { upgrade_pause, ..routes(failover.new.endpoint()) });
+    admin.batch_execute(terminate).await.expect(terminate);
+    assert_eq!(reset.replies().await, "T[57P01]");
 }
 
 #[tokio::test(flavor = "multi_thread")]

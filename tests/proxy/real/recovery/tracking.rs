@@ -161,9 +161,9 @@ async fn a_role_that_the_session_has_left_does_not_return() {
     let has_state = "SELECT WHERE current_user = 'app' OR current_setting('work_mem') = '7MB'";
     assert_eq!(reset.run("Q ROLLBACK").await, "C<I>");
     assert_eq!(reset.run(&format!("P s:{has_state}|B s|E|S")).await, "12C<I>");
-    // It continues only if the pool has inspected it before its `BEGIN`.
+    // It continues only if the pool has inspected it before its `BEGIN`. A TCP reset can drop the error.
     let replies = pooled.run(&format!("Q ROLLBACK; {has_state}")).await;
-    assert!(!replies.contains('D'), "{replies}");
+    assert!(matches!(&*replies, "[57P01]" | "" | "CTC<I>"), "{replies}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
