@@ -38,6 +38,8 @@ pub(super) async fn migrate_reader(
         session.relay.terminate(&[]).await;
         return None;
     }
+    // A request that is only partly answered may have run `DISCARD ALL`.
+    session.relay.statements.delivered(true);
     let obstacle = migration_obstacle(&mut session);
     let unmovable = |reason: &str| {
         Some(ErrorResponse::no_longer_standby(format!(
