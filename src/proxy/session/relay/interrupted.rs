@@ -57,6 +57,8 @@ impl Relay {
         {
             // As far as the client can tell, the request has never run.
             tracker.set_dirty(was_dirty);
+            // No state query may be due for the reported change, so the next one must be reported.
+            self.is_change_reported = false;
         }
         self.statements.discard_pending();
         if recovery == Recovery::Unknown {
