@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use quorate_pgwire::sql::{Token, TokenKind, lexers};
 
 use super::mentions::{Key, KeyReader, WRITES};
+use super::setting_use::is_local_set;
 
 /// Maximum number of names in a footprint. With more, its leftover is unknown.
 const NAMES_MAX: usize = 2000;
@@ -159,7 +160,7 @@ impl Footprint {
             if command.is_any(&[";", "("]) {
                 continue;
             }
-            let mut rest = (&mut *lexer).take_while(|token| !token.is(";"));
+            let rest = (&mut *lexer).take_while(|token| !token.is(";"));
             if command.is_any(DATA_COMMANDS) {
                 let mut before = [None; 2];
                 for token in std::iter::once(command).chain(rest) {
@@ -170,12 +171,8 @@ impl Footprint {
                     before = [before[1], Some(token)];
                 }
             } else if command.is_any(SESSION_COMMANDS) {
-                let scopes = ["local", "transaction", "constraints"];
-                let is_local = rest.next().is_some_and(|scope| scope.is_any(&scopes));
-                // Even a local value defines a custom setting for the rest of the session.
-                let may_be_custom =
-                    |token: &Token<'_>| token.is(".") || token.kind == TokenKind::QuotedName;
-                if rest.filter(may_be_custom).count() > 0 || !(command.is("set") && is_local) {
+                let rest = Vec::from_iter(rest);
+                if !(command.is("set") && is_local_set(&rest)) {
                     self.raise(LeftoverState::NoLocks);
                 }
             } else {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_pgwire::sql::{Token, TokenKind, lexers};
+use quorate_pgwire::sql::{Token, TokenKind, has_escaped_name, lexers};
 
 use super::function_body::executes_table_data;
 use super::setting_names::{AFFECT_PARSING, AFFECT_PARSING_REPORTED, custom_name};
@@ -117,6 +117,22 @@ pub(crate) fn split_target<'t, 'a>(tokens: &'t [Token<'a>]) -> (bool, Vec<u8>, &
         rest = &rest[1..];
     }
     (is_local, name, rest)
+}
+
+/// First words after `SET LOCAL` that count as a lasting change. A seed is one, and so may be the
+/// encoding of a statement that is prepared meanwhile. `SESSION AUTHORIZATION` also changes the role.
+const NEVER_LOCAL: [&str; 5] =
+    ["client_encoding", "names", "seed", "session", "session_authorization"];
+
+/// Checks the words after `SET` for a change that ends with its transaction.
+pub(super) fn is_local_set(tokens: &[Token<'_>]) -> bool {
+    let (is_local, name, _) = split_target(tokens);
+    let is_among = |names: &[&str]| names.iter().any(|known| known.as_bytes() == name);
+    // Even a local value defines a custom setting for the rest of the session.
+    let may_be_custom = name.contains(&b'.') || !name.is_ascii() || has_escaped_name(tokens);
+    !may_be_custom
+        && !is_among(&NEVER_LOCAL)
+        && (is_local || is_among(&["constraints", "transaction"]))
 }
 
 /// Checks whether the rest of a `SET` statement asks for the default value.

@@ -6,11 +6,11 @@
 
 use std::ops::BitOrAssign;
 
-use quorate_pgwire::sql::{Token, has_escaped_name, lexers, whitespace_len};
+use quorate_pgwire::sql::{Token, lexers, whitespace_len};
 
 use super::common_calls::STATELESS_CALLS;
 use super::footprint::starts_insert;
-use super::setting_use::split_target;
+use super::setting_use::is_local_set;
 
 /// First keywords of statements that change at most data, never session state. Sorted.
 const STATELESS_COMMANDS: &[&str] = &[
@@ -62,11 +62,6 @@ pub(super) const BINDS_BACKEND: &[&str] = &[
 /// How the names of functions begin whose effect on the session a rollback does not undo.
 const LASTING_CALL_PREFIXES: &[&str] =
     &["dblink_connect", "pg_advisory_lock", "pg_try_advisory_lock"];
-
-/// First words after `SET LOCAL` that count as a lasting change. A seed is one, and so may be the
-/// encoding of a statement that is prepared meanwhile. `SESSION AUTHORIZATION` also changes the role.
-const NEVER_LOCAL: [&str; 5] =
-    ["client_encoding", "names", "seed", "session", "session_authorization"];
 
 /// Possible effects of a query string beyond reading and writing data.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -209,18 +204,7 @@ impl StatementEffect {
 
 /// Checks for a `SET` statement whose effect may remain after its transaction.
 fn has_lasting_set(text: &[u8]) -> bool {
-    let is_lasting = |statement: &[Token<'_>]| match statement {
-        [command, rest @ ..] if command.is("set") => {
-            let (is_local, name, _) = split_target(rest);
-            let is_among = |names: &[&str]| names.iter().any(|known| known.as_bytes() == name);
-            // Even a local value defines a custom setting for the rest of the session.
-            let may_be_custom = name.contains(&b'.') || !name.is_ascii() || has_escaped_name(rest);
-            may_be_custom
-                || is_among(&NEVER_LOCAL)
-                || !(is_local || is_among(&["constraints", "transaction"]))
-        }
-        _ => false,
-    };
+    let is_lasting = |statement: &[Token<'_>]| matches!(statement, [command, rest @ ..] if command.is("set") && !is_local_set(rest));
     lexers(text).any(|lexer| Vec::from_iter(lexer).split(|token| token.is(";")).any(is_lasting))
 }
 
