@@ -183,3 +183,29 @@ pub(super) struct BackendState {
     /// Messages that follow the proxy's statements, to show the client's in `pg_stat_activity`.
     pub(super) activity: Vec<u8>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_startup_values_belong_to_the_login_state() {
+        fn setting(name: &str) -> (Vec<u8>, Vec<u8>) {
+            (name.into(), b"other".to_vec())
+        }
+        let login = || SessionState::new(Arc::default(), Some(b"app".to_vec()), Isolation::Other);
+        assert!(login().is_login_state());
+        let changes: [fn(&mut SessionState); _] = [
+            |state| state.settings.push(setting("application_name")),
+            |state| state.custom_settings.push(setting("app.tenant")),
+            |state| state.role = Some(b"admin".to_vec()),
+            |state| state.channels.push(b"news".to_vec()),
+            |state| state.has_login_settings = true,
+        ];
+        for (index, change) in changes.into_iter().enumerate() {
+            let mut state = login();
+            change(&mut state);
+            assert!(!state.is_login_state(), "change {index}");
+        }
+    }
+}
