@@ -15,11 +15,11 @@ const QUOTING_FUNCTIONS: &[&str] =
 /// own. Each one also hides a user's function of that name, so the list is short.
 #[rustfmt::skip]
 const STRING_BUILDERS: &[&str] = &[
-    "abs", "and", "any", "array", "array_to_string", "as", "case", "cast", "coalesce", "concat",
-    "concat_ws", "current_database", "current_schema", "date_trunc", "else", "format", "from",
-    "greatest", "in", "least", "left", "length", "lower", "lpad", "md5", "not", "now", "nullif",
-    "or", "regexp_replace", "repeat", "replace", "right", "rpad", "rtrim", "split_part", "substr",
-    "substring", "then", "trim", "upper", "when",
+    "abs", "and", "any", "array", "array_to_string", "as", "btrim", "case", "cast", "coalesce",
+    "concat", "concat_ws", "current_database", "current_schema", "date_trunc", "else", "format",
+    "from", "greatest", "in", "least", "left", "length", "lower", "lpad", "ltrim", "md5", "not",
+    "now", "nullif", "or", "regexp_replace", "repeat", "replace", "right", "rpad", "rtrim",
+    "split_part", "substr", "substring", "then", "trim", "upper", "when",
 ];
 /// Last words of the types whose values cannot add code to a statement.
 const SAFE_TYPES: &[&str] = &[
