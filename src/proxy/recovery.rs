@@ -92,7 +92,7 @@ pub(crate) struct InterruptedRequest<'a> {
     pub(crate) probe: Option<&'a mut CommitProbe>,
     pub(crate) cause: LossCause,
     /// Whether the session may have called a function or declared a cursor.
-    pub(crate) is_dirty: bool,
+    pub(crate) has_unknown_state: bool,
 }
 
 /// What is proven about a request's run on the lost server.
@@ -112,10 +112,11 @@ impl InterruptedSession<'_> {
         request: InterruptedRequest<'_>,
         control: &SessionControl,
     ) -> io::Result<Recovery> {
-        let InterruptedRequest { client, watermark, effect, probe, cause, is_dirty } = request;
+        let InterruptedRequest { client, watermark, effect, probe, cause, has_unknown_state } =
+            request;
         let commit = probe.map_or(CommitProgress::Untracked, CommitProbe::interrupt);
         let (log, counters) = (&*client.request, &self.port.cluster.counters);
-        let examine = self.examine(log, effect.as_ref(), &commit, is_dirty);
+        let examine = self.examine(log, effect.as_ref(), &commit, has_unknown_state);
         let Some((evidence, is_canceled)) = await_evidence(examine, control).await else {
             return Ok(Recovery::Unknown);
         };
@@ -169,7 +170,7 @@ impl InterruptedSession<'_> {
         log: &RequestLog,
         effect: Option<&RequestEffect>,
         commit: &CommitProgress,
-        is_dirty: bool,
+        has_unknown_state: bool,
     ) -> Evidence {
         let deadline = self.port.deadline();
         let outcome = match commit {
@@ -179,7 +180,7 @@ impl InterruptedSession<'_> {
             CommitProgress::NotSent => CommitOutcome::Aborted,
             CommitProgress::Sent(sent) => {
                 let may_write_at_commit = sent.xid.is_none()
-                    && (is_dirty || !self.prove_no_notification(sent, deadline).await);
+                    && (has_unknown_state || !self.prove_no_notification(sent, deadline).await);
                 self.resolve_commit(sent.xid, may_write_at_commit, deadline).await
             }
         };

@@ -40,8 +40,8 @@ pub(crate) struct RequestLog {
     pub(super) sent_at: Option<Instant>,
     /// Whether a transaction block was open before the request.
     pub(crate) in_transaction: bool,
-    /// Whether the session had uncaptured state before the request.
-    pub(crate) was_dirty: bool,
+    /// Whether the session had uncaptured state, other than local settings, before the request.
+    pub(crate) had_unknown_state: bool,
     /// Whether the client has received a part of the replies.
     pub(crate) has_replied: bool,
     pub(crate) is_canceled: bool,
@@ -50,9 +50,9 @@ pub(crate) struct RequestLog {
 
 impl RequestLog {
     /// Starts a request, unless one is open.
-    pub(crate) fn open(&mut self, in_transaction: bool, is_dirty: bool) {
+    pub(crate) fn open(&mut self, in_transaction: bool, has_unknown_state: bool) {
         if !std::mem::replace(&mut self.is_open, true) {
-            (self.in_transaction, self.was_dirty) = (in_transaction, is_dirty);
+            (self.in_transaction, self.had_unknown_state) = (in_transaction, has_unknown_state);
             self.sent_at = (!in_transaction).then(Instant::now);
         }
     }

@@ -49,7 +49,7 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
       UNION ALL SELECT to_jsonb(s) ->> 'stxexprs' FROM pg_statistic_ext s WHERE stxrelid = r.id
       UNION ALL SELECT (SELECT partexprs::text FROM pg_partitioned_table WHERE partrelid = relid) FROM pg_partition_ancestors(r.id)
     ) expression(tree) WHERE r.kind = 'relid' AND tree ~ ':funcid [0-9]{5}'
-    -- The planner runs an immutable function of constants. An argument is certainly none if only built-in
+    -- The planner runs an immutable function of constants. An argument is not constant if only built-in
     -- functions, operators and casts lie between it and a column, and no NULL can replace their result.
     UNION ALL SELECT CASE WHEN m[1] = 'funcid' OR r.source ~ ':constisnull true' THEN 'constant_call' ELSE 'column_call' END, m[2]::oid, ''
       FROM regexp_matches(regexp_replace(r.source,
@@ -58,7 +58,7 @@ WITH RECURSIVE members(class, id, extension) AS MATERIALIZED (
       WHERE r.kind = 'planned'
     UNION ALL SELECT part.* FROM pg_proc p, LATERAL (
       SELECT 'funcid', p.oid, '' WHERE r.kind = 'constant_call' AND provolatile = 'i'
-      UNION ALL SELECT 'inlined', p.oid, '' WHERE prolang = 14
+      UNION ALL SELECT 'inlined', p.oid, '' WHERE prolang = 14 -- SQL
       UNION ALL SELECT 'planned', 0, proargdefaults::text
     ) part WHERE r.kind IN ('constant_call', 'column_call') AND r.id >= 16384 AND p.oid = r.id
     UNION ALL SELECT part.* FROM pg_proc p JOIN pg_language l ON l.oid = prolang, LATERAL (

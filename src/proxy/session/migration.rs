@@ -176,7 +176,7 @@ pub(super) fn migration_obstacle(session: &mut DedicatedSession) -> Option<Strin
     }
     let (state, relay) = (session.migration.as_mut()?.state.as_mut()?, &session.relay);
     if relay.has_unknown_state()
-        || (relay.statements.has_changed && state.set_statements(&relay.statements).is_none())
+        || (relay.statements.has_changed && state.apply_changes(&relay.statements).is_none())
     {
         return Some("its latest session state had not been captured yet".to_owned());
     }

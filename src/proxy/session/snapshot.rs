@@ -240,7 +240,7 @@ impl SessionSnapshot {
 
     /// Applies `DISCARD ALL` and the changes to prepared statements since the capture. Returns `None`
     /// if the result is unknown, or if a statement is not UTF-8.
-    pub(super) fn set_statements(&mut self, statements: &ParsedStatements) -> Option<()> {
+    pub(super) fn apply_changes(&mut self, statements: &ParsedStatements) -> Option<()> {
         if statements.has_discarded {
             // A new login would lack the emptied custom settings, and have a trigger's state again.
             if self.has_login_trigger || self.settings.iter().any(|(name, _)| name.contains('.')) {

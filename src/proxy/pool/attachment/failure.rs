@@ -264,7 +264,7 @@ impl Attachment<'_> {
             effect: request
                 .effect(&is_current.then_some(&session.statements))
                 .filter(|effect| !effect.hides_commit(Some(&session.trace))),
-            is_dirty: session.trace.outlasts_transaction,
+            has_unknown_state: session.trace.outlasts_transaction,
             client: ClientLink {
                 request,
                 stream: &mut wire.stream,

@@ -298,16 +298,15 @@ impl Exchange {
                 (self.observed.insert, session.trace.advanced_sequence) = (true, true)
             }
             b"DEALLOCATE ALL" | b"DISCARD ALL" => {
-                self.observed.has_lasting_change |=
-                    tag == b"DISCARD ALL" && !session.is_login_state();
+                if tag == b"DISCARD ALL" {
+                    self.observed.has_lasting_change |= !session.is_login_state();
+                    session.needs_sequences = false;
+                    session.trace.names.saw_builtin = true;
+                }
                 let names: Vec<Box<[u8]>> = session.statements.names().map(Into::into).collect();
                 names.iter().for_each(|name| session.statements.set(name, None));
                 backend.statements.clear();
                 backend.internal = Default::default();
-                if tag == b"DISCARD ALL" {
-                    session.needs_sequences = false;
-                    session.trace.names.saw_builtin = true;
-                }
             }
             b"RESET" => session.trace.names.saw_builtin = true,
             b"LOAD" => {

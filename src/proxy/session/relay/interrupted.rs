@@ -29,15 +29,16 @@ impl Relay {
         if !self.request.is_open || !self.is_client_at_boundary() {
             return Ok(false);
         }
-        let (has_replied, was_dirty) = (self.request.has_replied, self.request.was_dirty);
+        let (has_replied, had_unknown_state) =
+            (self.request.has_replied, self.request.had_unknown_state);
         // SQL may have given the name of a prepared read to a write.
-        self.statements.is_uncertain |= was_dirty;
+        self.statements.is_uncertain |= had_unknown_state;
         let request = InterruptedRequest {
             effect: self
                 .request
                 .effect(&self.statements)
                 .filter(|effect| !effect.hides_commit(self.tracker.as_ref())),
-            is_dirty: self.has_unknown_state(),
+            has_unknown_state: self.has_unknown_state(),
             client: ClientLink {
                 request: &mut self.request,
                 stream: &mut self.client,
@@ -55,9 +56,9 @@ impl Relay {
         } else if let Some(tracker) =
             self.tracker.as_mut().filter(|_| recovery != Recovery::Unknown)
         {
-            // As far as the client can tell, the request has never run.
-            tracker.set_dirty(was_dirty);
-            // No state query may be due for the reported change, so the next one must be reported.
+            // As far as the client can tell, the request has never run. Local settings are gone too.
+            tracker.set_dirty(had_unknown_state);
+            // The reported change is undone, so the next one must be reported again.
             self.is_change_reported = false;
         }
         self.statements.discard_pending();

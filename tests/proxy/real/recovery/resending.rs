@@ -367,7 +367,7 @@ async fn deallocated_statements_do_not_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_survives_a_standby_that_terminates_it_and_is_then_lost() {
+async fn a_reader_survives_a_terminating_standby_unless_its_state_is_unknown() {
     let failover = Failover::start(false, "").await;
     let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
     let routes = |standby| ClusterRoutes {
