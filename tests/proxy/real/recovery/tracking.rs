@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// The proxy cannot read the session's state between these queries.
+const DISCARD: &str = "Q DISCARD ALL|Q BEGIN";
+
 /// The batches before the primary is lost, the request after that, and its replies.
 type Case<'a> = (&'a [&'a str], &'a str, &'a str);
 
@@ -95,7 +98,7 @@ async fn a_session_does_not_outlive_state_that_a_rollback_keeps() {
         (&["Q", &committed("SET LOCAL app.tenant = 1")], "", "[57P01]"),
         (&["Q", &committed("SET local.tenant = 1")], "", "[57P01]"),
         (&["Q", &committed("SET transaction.tenant = 1")], "", "[57P01]"),
-        (&["Q", "Q DISCARD ALL|Q BEGIN"], read, lost),
+        (&["Q", DISCARD], read, lost),
         (&["Q", "Q DISCARD ALL", &committed("SET work_mem = '7MB'")], "", "[57P01]"),
     ];
     check(Failover::start(false, "").await, false, &cases).await;
@@ -139,7 +142,25 @@ async fn a_role_that_the_session_has_left_does_not_return() {
     failover.admin.batch_execute(sql).await.expect(sql);
     until_replayed(&failover.old, &failover.new).await;
     let mut client = RawClient::after(failover.proxy.rw, "Q SET ROLE NONE").await;
-    let state = "Q SET ROLE NONE; SET work_mem = '7MB'|P s:SELECT|S";
+    let mut reset = RawClient::after(failover.proxy.rw, "Q").await;
+    failover.capture().await;
+    // Whether this leaves the login's role depends on the server's minor version.
+    reset.start(DISCARD).await;
+    assert_eq!(reset.replies_to(DISCARD).await, "C<I>C<T>");
+    failover.promote().await;
+    failover.activate();
+    assert_eq!(reset.replies().await, "[57P01]");
+    until("the session migrates", async || failover.counters().moved == 1).await;
+    assert_eq!(client.run("Q SELECT WHERE current_user = 'app'").await, "TDC<I>");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_that_the_session_has_discarded_does_not_return() {
+    let failover = Failover::start(false, "").await;
+    let sql = "CREATE ROLE owner ROLE app";
+    failover.admin.batch_execute(sql).await.expect(sql);
+    until_replayed(&failover.old, &failover.new).await;
+    let state = "Q SET ROLE owner; SET work_mem = '7MB'|P s:SELECT|S";
     let mut reset = RawClient::connect(failover.proxy.rw).await;
     let mut pooled = RawClient::connect(failover.ports[1]).await;
     for client in [&mut reset, &mut pooled] {
@@ -148,17 +169,15 @@ async fn a_role_that_the_session_has_left_does_not_return() {
     }
     let mut custom = RawClient::after(failover.proxy.rw, "Q SET app.tenant = 1").await;
     failover.capture().await;
-    let discard = "Q DISCARD ALL|Q BEGIN";
     for client in [&mut reset, &mut pooled, &mut custom] {
-        client.start(discard).await;
-        assert_eq!(client.replies_to(discard).await, "C<I>C<T>");
+        client.start(DISCARD).await;
+        assert_eq!(client.replies_to(DISCARD).await, "C<I>C<T>");
     }
     failover.promote().await;
     failover.activate();
     assert_eq!(custom.replies().await, "[57P01]");
-    until("the sessions migrate", async || failover.counters().moved >= 2).await;
-    assert_eq!(client.run("Q SELECT WHERE current_user = 'app'").await, "TDC<I>");
-    let has_state = "SELECT WHERE current_user = 'app' OR current_setting('work_mem') = '7MB'";
+    until("a session migrates", async || failover.counters().moved >= 1).await;
+    let has_state = "SELECT WHERE current_user = 'owner' OR current_setting('work_mem') = '7MB'";
     assert_eq!(reset.run("Q ROLLBACK").await, "C<I>");
     assert_eq!(reset.run(&format!("P s:{has_state}|B s|E|S")).await, "12C<I>");
     // It continues only if the pool has inspected it before its `BEGIN`. A TCP reset can drop the error.
