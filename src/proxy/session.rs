@@ -277,7 +277,7 @@ async fn admit_client(
                 let scanner = Scanner::register(port, &startup, &keys, target.epoch.is_none());
                 Box::new(MigrationState { startup, keys, identity, scanner, state })
             });
-            relay.tracker = migration.as_ref().map(|_| new_tracker(port));
+            relay.tracker = migration.as_ref().map(|m| new_tracker(port, m));
             relay.probe =
                 migration.as_ref().and_then(|m| CommitProbe::new(&port.cluster, &m.startup));
             let state_deadline = None;
@@ -308,8 +308,9 @@ async fn admit_client(
     None
 }
 
-fn new_tracker(port: &ProxyPort) -> SessionTracker {
+fn new_tracker(port: &ProxyPort, migration: &MigrationState) -> SessionTracker {
     let mut tracker = SessionTracker::default();
+    tracker.discard_restores_login = migration.identity.defaults.survive_discard();
     // A lagging standby still has code that the primary dropped before this session began.
     if port.kind == PortKind::Ro {
         tracker.names.mentions.covered_by = ScanNumber::FIRST;

@@ -256,7 +256,8 @@ async fn finish_login(
     messages.extend(open.key.encode());
     messages.extend(message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
     wire.send(&messages).await.map_err(|_| LoginFailure::ClientClosed)?;
-    let session = SessionState::new(parameters, application, isolation);
+    let mut session = SessionState::new(parameters, application, isolation);
+    session.trace.discard_restores_login = defaults.survive_discard();
     Ok(AdmittedClient { class, defaults, generation, keys, open, membership, session })
 }
 

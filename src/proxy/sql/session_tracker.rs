@@ -37,6 +37,8 @@ pub(crate) struct SessionTracker {
     pub(crate) outlasts_transaction: bool,
     /// Whether such a change may remain even if its transaction is rolled back.
     pub(crate) outlasts_rollback: bool,
+    /// Whether `DISCARD ALL` is known to result in the session's login state.
+    pub(crate) discard_restores_login: bool,
     /// Names of custom settings, which the server does not list.
     pub(crate) names: SettingNames,
     pub(crate) last_statement: LastStatement,
@@ -153,8 +155,10 @@ impl SessionTracker {
         self.last_statement.query(text);
         self.scan_text(text, effect, None);
         let mut effect = self.with_executed(text, effect);
-        // Its result is known, and the caller sees in the replies whether it has run.
-        effect.outlasts_transaction &= split_cstring(text).0 != DISCARD_ALL;
+        // The caller sees in the replies whether it has run.
+        if self.discard_restores_login && split_cstring(text).0 == DISCARD_ALL {
+            effect.outlasts_transaction = false;
+        }
         self.apply(effect);
         self.run(effect);
     }

@@ -132,6 +132,12 @@ impl LoginDefaults {
         Self { effective: decode(effective), stored: stored.map(decode) }
     }
 
+    /// Checks whether `DISCARD ALL` returns to the login's role. PostgreSQL's minor releases before
+    /// November 2024 set the role to `none` instead.
+    pub(crate) fn survive_discard(&self) -> bool {
+        values(&self.effective).get(&b"role"[..]).is_some_and(|role| *role == b"none")
+    }
+
     /// Adds the defaults of [`KEPT`] that the new connection `server` has got, and that were removed
     /// before the catalog was read. They would pass for values from the configuration files.
     /// PostgreSQL lists no custom setting that an extension has not defined.
