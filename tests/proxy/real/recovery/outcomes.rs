@@ -338,6 +338,25 @@ async fn a_commit_stays_unknown_while_its_server_is_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stale_routes_do_not_show_that_a_server_is_still_primary() {
+    let failover = Failover::start(true, SCHEMA).await;
+    failover.stall_commits().await;
+    let mut clients = failover.start_commits("1", &COMMITS[..1]).await;
+    failover.until_standby_has(clients.len()).await;
+    failover.promote().await;
+    let routes = routes_with_primary(1, &failover.link.endpoint);
+    failover.proxy.set_routes(ClusterRoutes { is_stale: true, ..routes });
+    // The server restarts, and accepts logins again.
+    let pid = query_value(&failover.admin, "SELECT pg_backend_pid()::text").await;
+    let kill = format!("COPY (SELECT WHERE false) TO PROGRAM 'kill -9 {pid}'");
+    failover.admin.batch_execute(&kill).await.expect_err(&kill);
+    // Twice as long as the proxy waits for current routes to change.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    failover.activate();
+    assert_outcomes(&mut clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_probe_is_invisible() {
     let failover = Failover::start(true, "").await;
     for port in failover.ports {
