@@ -78,11 +78,7 @@ impl LostServer {
             // A standby accepts logins during its promotion too.
             if accepts && self.epoch.is_none() {
                 sleep_until(deadline).await;
-                let explains = |routes: &RouteSnapshot| {
-                    (!routes.cluster.is_stale).then(|| self.is_changing_role(routes))
-                };
-                let found = port.cluster.wait_for(deadline + STALE_ROUTES_TIMEOUT, explains);
-                return found.await != Some(true);
+                return self.keeps_role(port).await;
             }
             accepts
         };
@@ -98,7 +94,18 @@ impl LostServer {
     /// Checks whether the primary keeps its role although a connection has broken.
     pub(super) async fn stays_primary(&self, port: &ProxyPort, start: &StartupMessage) -> bool {
         sleep(ROUTE_CHANGE_TIMEOUT).await;
-        self.accepts_logins(port, start).await && !self.is_changing_role(&port.cluster.snapshot())
+        self.accepts_logins(port, start).await && self.keeps_role(port).await
+    }
+
+    /// Asks the routes, but first gives stale ones time: the server's host may have been the Raft
+    /// leader too.
+    async fn keeps_role(&self, port: &ProxyPort) -> bool {
+        let is_changing = |routes: &RouteSnapshot| {
+            let is_changing = self.is_changing_role(routes);
+            (is_changing || !routes.cluster.is_stale).then_some(is_changing)
+        };
+        port.cluster.wait_for(Instant::now() + STALE_ROUTES_TIMEOUT, is_changing).await
+            != Some(true)
     }
 
     /// Checks whether this is a standby whose host is lost, which closes no connection. The routes
