@@ -10,6 +10,7 @@ use quorate_pgwire::quote;
 use quorate_types::lock::MutexExt;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
+use tracing::warn;
 
 use super::commit_probe::SentCommit;
 use super::decision::{CommitFacts, CommitOutcome, XidBound, decide_commit};
@@ -120,16 +121,33 @@ impl InterruptedSession<'_> {
                  THEN pg_xact_status('{xid}') ELSE 'aborted' END"
             )
         });
-        match self.query_next_primary("", [&status, HAS_FOREIGN_DATA], deadline).await {
-            Some((bound, [status, foreign])) => decide_commit(CommitFacts {
+        let (cluster, epoch) = (&*self.port.cluster.name, self.server.epoch);
+        let found = self.query_next_primary("", [&status, HAS_FOREIGN_DATA], deadline).await;
+        let Some((bound, [status, foreign])) = found else {
+            warn!(cluster, epoch, xid, "could not resolve a commit: no new primary has answered");
+            return CommitOutcome::Unknown;
+        };
+        let (bound, has_foreign_data) = (bound.map(|bound| bound.xid), foreign != "f");
+        let status = status.as_str();
+        let outcome = decide_commit(CommitFacts {
+            xid,
+            may_write_at_commit,
+            bound,
+            status,
+            has_foreign_data,
+        });
+        if outcome == CommitOutcome::Unknown {
+            warn!(
+                cluster,
+                epoch,
                 xid,
-                may_write_at_commit,
-                bound: bound.map(|bound| bound.xid),
-                status: &status,
-                has_foreign_data: foreign != "f",
-            }),
-            None => CommitOutcome::Unknown,
+                bound,
+                status,
+                has_foreign_data,
+                "could not resolve a commit: the new primary does not prove its outcome"
+            );
         }
+        outcome
     }
 
     /// Checks that a transaction that has written nothing has not notified either.
