@@ -46,7 +46,7 @@ use std::time::{Duration, Instant};
 pub use address::{API_PORT, Loopback};
 pub use browser::Browser;
 pub use client::{APP_PASSWORD, APP_USER, Conn, Endpoint, application, superuser};
-pub use cluster::Cluster;
+pub use cluster::{Cluster, tail};
 pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, text, write_file};
 pub use cpu_quota::CpuQuota;
 pub use disk::{HangingDisk, SmallDisk};

@@ -85,7 +85,12 @@ fn run(rounds: Vec<Round>, options: Options) {
         for (number, round) in (1..).zip(rounds) {
             eprintln!("-- {number}: {round:?}");
             let in_doubt = round.run(&cluster, entry, &mut clients).await;
+            let before = audit.failures;
             audit.add(&cluster, round, &in_doubt, &clients.replies[audited..]).await;
+            if audit.failures != before {
+                // The report at the end covers only the last rounds.
+                eprintln!("{}", quorate_harness::tail(&entry.daemon_log(), 60));
+            }
             audited = clients.replies.len();
             eprintln!("   {audit:?}");
         }

@@ -8,7 +8,7 @@ use super::clients::{Key, Reply};
 use super::faults::{InDoubt, Round};
 
 /// Counts that must stay 0.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Failures {
     /// Success without exactly one row, 40001 with a row, a duplicate, or a wrong value.
     wrong_outcomes: usize,
