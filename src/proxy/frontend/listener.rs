@@ -40,6 +40,9 @@ use crate::settings::{PortKind, Settings};
 use crate::stats::StatsHandle;
 use crate::stream::Stream;
 
+/// The stack of a thread that serves sessions. In an unoptimized build, the futures that recover a
+/// session can exceed the default of 2 MB. Only the used pages take memory.
+const STACK_BYTES: usize = 16 << 20;
 /// TCP keepalive idle time. A dead client is detected after this time plus three probes within the
 /// same time again.
 const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -199,8 +202,8 @@ impl Proxy {
             let (closed, sessions) = (closed.subscribe(), sessions.clone());
             let balancer = balancer.clone();
             let worker = move || run_worker(&runtime, ports, &balancer, closed, &sessions);
-            let thread = thread::Builder::new().name(format!("proxy-{i}")).spawn(worker);
-            threads.push(thread.map_err(StartError::Thread)?);
+            let thread = thread::Builder::new().name(format!("proxy-{i}")).stack_size(STACK_BYTES);
+            threads.push(thread.spawn(worker).map_err(StartError::Thread)?);
         }
         Ok(Self { sessions, stats, closed, threads })
     }
